@@ -33,7 +33,7 @@ fn simulate(service: &str, kill: &str) -> (Option<i32>, String) {
 
     let output = command.stdin(Stdio::null()).output().unwrap();
     let printed = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
+    (output.status.code(), String::from_utf8_lossy_owned(printed))
 }
 
 #[test]

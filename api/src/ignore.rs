@@ -37,7 +37,7 @@ impl Rules {
         let mut rules = Vec::new();
         let mut expressions = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with('#')).map(str::trim) {
-            let pattern = clean(line.strip_prefix('!').unwrap_or(line).trim()).split_off(1);
+            let pattern = clean(line.trim_prefix('!').trim()).split_off(1);
             if pattern.is_empty() {
                 continue;
             }

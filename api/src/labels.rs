@@ -215,6 +215,8 @@ fn intended(key: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const REFERENCE: &str = include_str!("../../docs/reference/labels.md");
@@ -238,7 +240,7 @@ mod tests {
             (Place::Node, "shoal.https.keys", "on or off"),
         ] {
             let found = warnings(place, &[key]);
-            assert!(matches!(found.as_slice(), [one] if one.contains(fix)), "{key}: {found:?}");
+            assert_matches!(found.as_slice(), [one] if one.contains(fix), "{key}: {found:?}");
         }
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The response header that contains a [`SnapshotReport`] as JSON.
 pub const HEADER: &str = "shoal-snapshot";
 /// The longest pause that a client may allow.
-pub const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+pub const PAUSE_MAX: Duration = Duration::from_hours(1);
 
 /// How the contents of an archive were captured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

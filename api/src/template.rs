@@ -11,14 +11,14 @@ const VALUE_BYTES_MAX: usize = 4 << 20;
 pub fn with_docker_functions(mut template: Template) -> Template {
     type Function = fn(&[Value]) -> Value;
     fn text(arguments: &[Value], at: usize) -> String {
-        arguments.get(at).map(Value::to_string).unwrap_or_default()
+        arguments.get(at).map_or_default(Value::to_string)
     }
     fn number(arguments: &[Value], at: usize) -> usize {
         text(arguments, at).parse::<u16>().unwrap_or_default().into()
     }
 
     let functions: [(&str, Function); 7] = [
-        ("json", |given| string(&given.first().map(json).unwrap_or_default().to_string())),
+        ("json", |given| string(&given.first().map_or_default(json).to_string())),
         ("lower", |given| string(&text(given, 0).to_lowercase())),
         ("upper", |given| string(&text(given, 0).to_uppercase())),
         ("title", |given| string(&text(given, 0).split(' ').map(capitalised).collect::<Vec<_>>().join(" "))),
@@ -53,7 +53,7 @@ pub fn check_value_size(bytes: usize) -> Result<(), TemplateError> {
 
 fn capitalised(word: &str) -> String {
     let mut characters = word.chars();
-    characters.next().map_or_else(String::new, |first| first.to_uppercase().chain(characters).collect())
+    characters.next().map_or_default(|first| first.to_uppercase().chain(characters).collect())
 }
 
 fn string(text: &str) -> Value {

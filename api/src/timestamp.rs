@@ -58,13 +58,13 @@ fn unix_time(text: &str) -> Option<Duration> {
     }
     let nanos = format!("{fraction:0<9.9}").parse().ok()?;
     let seconds: i64 = whole.parse().ok()?;
-    Some(u64::try_from(seconds).map_or(Duration::ZERO, |seconds| Duration::new(seconds, nanos)))
+    Some(u64::try_from(seconds).map_or_default(|seconds| Duration::new(seconds, nanos)))
 }
 
 fn relative_time(text: &str, now: Duration) -> Option<Duration> {
     match text.strip_prefix('-') {
         Some(ahead) => now.checked_add(parse_duration(ahead).ok()?),
-        None => Some(now.saturating_sub(parse_duration(text.strip_prefix('+').unwrap_or(text)).ok()?)),
+        None => Some(now.saturating_sub(parse_duration(text.trim_prefix('+')).ok()?)),
     }
 }
 

@@ -120,7 +120,7 @@ pub fn parse_memory(text: &str) -> Result<i64, String> {
     };
 
     // Docker allows one space before the unit.
-    let digits = digits.strip_suffix(' ').unwrap_or(digits);
+    let digits = digits.trim_suffix(' ');
     let bytes = scaled(digits, unit).filter(|_| unit > 0).and_then(|bytes| i64::try_from(bytes).ok());
     bytes.ok_or_else(|| format!("{text:?} is not an amount of memory, expected a value like 512m or 2g"))
 }

@@ -164,7 +164,7 @@ impl Gossip {
 }
 
 /// The minimum time between two warnings about clock skew.
-const SKEW_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const SKEW_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// An upper estimate of the bytes that a range of writes needs in a message, excluding its entries.
 const WRITE_RANGE_BYTES: usize = 64;

@@ -245,7 +245,7 @@ impl Intent {
         // Overwrite revoked writes too, except those signed with the shared key. Anyone who has that key can claim any
         // dot, including a dot that its actor has not used yet. A write that only waits for the grant of its term has
         // not been shown to anyone here, so it must stay concurrent.
-        let mut context = self.registers.get(&key).map(Register::context).unwrap_or_default();
+        let mut context = self.registers.get(&key).map_or_default(Register::context);
         let revoked = self.revoked_versions(&key).iter().filter(|version| self.is_of_revoked_term(version));
         for version in revoked.take(CONTEXT_ACTORS_MAX - context.len()) {
             context.add(version.dot);

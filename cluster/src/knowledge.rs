@@ -9,12 +9,12 @@ use crate::clock::{Instant, Now};
 use crate::limits::SKEW_MAX_MS;
 
 /// How long a node distrusts its wall clock after a jump, unless the clock jumps back.
-const JUMP_DOUBT: Duration = Duration::from_secs(10 * 60);
+const JUMP_DOUBT: Duration = Duration::from_mins(10);
 /// How long [`Step::Timed`] waits after a jump. In this time, the node compares its clock with other nodes again.
 const JUMP_WAIT: Duration = Duration::from_secs(30);
 /// How long [`Step::Timed`] waits for the clocks to agree. Two nodes cannot tell which of their clocks is wrong, and
 /// must not let their certificates expire because of that.
-const DISAGREEMENT_WAIT: Duration = Duration::from_secs(10 * 60);
+const DISAGREEMENT_WAIT: Duration = Duration::from_mins(10);
 
 /// The facts from which a node decides whether it may take a step that cannot be undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ pub const RECORD_BYTES_MAX: usize = 512 * 1024;
 pub const VERSIONS_MAX: usize = 16;
 /// The default time for which tombstones are kept. Three days let a node be off for a weekend without needing a
 /// repair.
-pub const TOMBSTONE_HORIZON: Duration = Duration::from_secs(3 * 24 * 3_600);
+pub const TOMBSTONE_HORIZON: Duration = Duration::from_hours(3 * 24);
 /// The maximum number of replicas of one service.
 pub const REPLICAS_MAX: u32 = 100_000;
 /// The maximum number of services in a cluster.

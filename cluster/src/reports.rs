@@ -347,7 +347,7 @@ impl Reports {
     /// Returns the head of this node's copy of a report.
     pub fn head(&self, node: &NodeId) -> Head {
         let report = self.incoming.get(node).or_else(|| self.nodes.get(node));
-        report.map(NodeReport::head).unwrap_or_default()
+        report.map_or_default(NodeReport::head)
     }
 
     /// Returns the changes of a report after `theirs`. The range has at most `bytes` bytes, but at least one item.

@@ -16,7 +16,7 @@ use shoal_cluster::{ObjectId, hash};
 use crate::{Dashboard, Settings};
 
 /// How long a link can be used.
-const LINK_LIFETIME: Duration = Duration::from_secs(300);
+const LINK_LIFETIME: Duration = Duration::from_mins(5);
 /// The maximum number of unused links. The oldest link makes room.
 const LINKS_MAX: usize = 64;
 /// The id of the entry among the logins that marks the last revocation. No token has this hash.

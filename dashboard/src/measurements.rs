@@ -34,7 +34,7 @@ const TASKS_INTERVAL: Duration = Duration::from_secs(2);
 /// Each task that is read makes the interval longer by this much, which bounds the cost of a large service.
 const INTERVAL_PER_TASK: Duration = Duration::from_millis(40);
 /// Measuring volumes reads their directories.
-const VOLUMES_INTERVAL: Duration = Duration::from_secs(60);
+const VOLUMES_INTERVAL: Duration = Duration::from_mins(1);
 const REQUESTS_INTERVAL: Duration = Duration::from_secs(3);
 const REQUEST_ENTRIES: usize = 100;
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
@@ -160,7 +160,7 @@ async fn read_objects(api: &Client, address: &Address, measured: &watch::Sender<
 
 async fn read_containers(api: &Client, node: Option<&str>, measured: &watch::Sender<Measurements>) -> Duration {
     let current = api.cluster_containers(node).await.map_err(|error| error.to_string());
-    let counters = current.as_ref().map(container_counters).unwrap_or_default();
+    let counters = current.as_ref().map_or_default(container_counters);
     let count: usize = current.iter().flat_map(|all| all.nodes.values()).map(|node| node.containers.len()).sum();
 
     measured.send_modify(|measured| {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 const CACHE_TTL: Duration = Duration::from_secs(10);
 const CACHE_TTL_ON_MISS: Duration = Duration::from_secs(1);
 /// A refused client is logged at most once per interval.
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const WARN_EVERY: Duration = Duration::from_mins(1);
 
 /// The error of [`parse_network`].
 #[derive(Debug, thiserror::Error)]

@@ -93,7 +93,7 @@ impl Details {
 
     /// Returns the tasks with this host name or short id. The name is lowercase and excludes the zone.
     pub(crate) fn hosts(&self, name: &str) -> &[Host] {
-        self.hosts.get_or_init(|| self.index_hosts()).get(name).map(Vec::as_slice).unwrap_or_default()
+        self.hosts.get_or_init(|| self.index_hosts()).get(name).map_or_default(Vec::as_slice)
     }
 
     fn index_hosts(&self) -> HashMap<String, Vec<Host>> {
@@ -106,7 +106,7 @@ impl Details {
                 for (_, id, addresses) in tasks {
                     let mut short_id = id.to_string();
                     short_id.truncate(SHORT_ID_CHARS);
-                    let hostname = hostnames.get(id).map(|name| name.strip_suffix(&zone).unwrap_or(name));
+                    let hostname = hostnames.get(id).map(|name| name.trim_suffix(&zone));
                     let hostname = hostname.filter(|name| *name != "localhost" && *name != short_id);
 
                     for name in hostname.map(str::to_owned).into_iter().chain([short_id]) {

@@ -27,7 +27,7 @@ const NAMESERVERS_MAX: usize = 3;
 /// The maximum number of resolvers for one query. Clients give up after 5 s, before the turn of any further resolver.
 const UPSTREAMS_MAX: usize = 16;
 /// The minimum time between two warnings about resolvers that do not respond.
-const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 /// If a resolver has not responded after this time, the next resolver is queried in parallel.
 const NEXT_AFTER: Duration = Duration::from_millis(300);
 /// How long the last responsive resolver is tried first. After that the configured order applies again, because the

@@ -175,7 +175,7 @@ impl Table {
                 _ => None,
             };
 
-            let starting = details.map(|details| details.starting_peers(scope.client)).unwrap_or_default();
+            let starting = details.map_or_default(|details| details.starting_peers(scope.client));
             let needs_itself = !starting.is_empty() && found[0].1.addresses.is_empty();
             let virtual_address =
                 if tasks || needs_itself { None } else { details.and_then(|all| all.virtual_address) };

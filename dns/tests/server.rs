@@ -359,7 +359,7 @@ async fn dead_upstream_is_skipped() {
 
 #[tokio::test]
 async fn fourth_upstream_is_used() {
-    let (silent, _) = upstream(Duration::from_secs(600)).await;
+    let (silent, _) = upstream(Duration::from_mins(10)).await;
     let (working, _) = upstream(Duration::ZERO).await;
     let (_server, address) = serve(vec![silent, silent, silent, working], Duration::from_secs(1)).await;
 
@@ -382,7 +382,7 @@ async fn server_never_forwards_to_itself() {
 
 #[tokio::test]
 async fn slow_upstream_does_not_delay_local_names() {
-    let (resolver, asked) = upstream(Duration::from_secs(600)).await;
+    let (resolver, asked) = upstream(Duration::from_mins(10)).await;
     let (_server, address) = serve(vec![resolver], Duration::from_secs(10)).await;
 
     let slow = question("example.com.", RecordType::A).to_vec().expect("encodes");

@@ -33,7 +33,7 @@ use crate::packet::transport::{Header, RST, TcpFields};
 use crate::packet::{AddressPair, Flow, UDP, ip_fragments, segment};
 
 /// A rejected client is logged at most once per interval.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The next hop of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -37,6 +37,7 @@ mod support;
 #[path = "overlay/threads.rs"]
 mod threads;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::Command;
@@ -414,7 +415,7 @@ fn close_request_is_obeyed_and_sent_before_a_restart() {
             exchange_hellos(&connection).await;
             connection.send_datagram(vec![4].into()).unwrap();
             let reason = tokio::time::timeout(support::DEADLINE, connection.closed()).await.unwrap();
-            assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason}");
+            assert_matches!(reason, quinn::ConnectionError::ApplicationClosed(_));
             wait_until("the tunnel is closed", || overlay.stats().connected.is_empty());
 
             let connection = dial_own_host(tls).await;
@@ -622,11 +623,11 @@ fn attach_rejects_dead_and_host_processes() {
     let pid = task.pid();
     drop(task);
     let gone = block_on(pair.node(0).attach("gone", pid, block(0).host(9)));
-    assert!(matches!(gone, Err(LinkError::Namespace { .. })), "{gone:?}");
+    assert_matches!(gone, Err(LinkError::Namespace { .. }));
 
     let own = pair.hosts[0].run(|| nix::unistd::gettid().as_raw());
     let same = block_on(pair.node(0).attach("same", own, block(0).host(9)));
-    assert!(matches!(same, Err(LinkError::OwnNamespace { .. })), "{same:?}");
+    assert_matches!(same, Err(LinkError::OwnNamespace { .. }));
 }
 
 #[test]
@@ -681,11 +682,11 @@ fn second_node_in_a_namespace_fails_cleanly() {
     let same_port = config(0, &tls);
     let mut same_name = config(0, &tls);
     let same_port = pair.hosts[0].run(move || Overlay::start(same_port)).unwrap_err();
-    assert!(matches!(same_port, OverlayError::Tunnel(TunnelError::PortInUse { .. })), "{same_port:?}");
+    assert_matches!(same_port, OverlayError::Tunnel(TunnelError::PortInUse { .. }));
 
     same_name.listen.set_port(0);
     let same_name = pair.hosts[0].run(move || Overlay::start(same_name)).unwrap_err();
-    assert!(matches!(same_name, OverlayError::Tun(TunError::Taken { .. })), "{same_name:?}");
+    assert_matches!(same_name, OverlayError::Tun(TunError::Taken { .. }));
 
     let mut other = config(0, &tls);
     other.interface = "shoal1".to_owned();
@@ -693,7 +694,7 @@ fn second_node_in_a_namespace_fails_cleanly() {
     let other = pair.hosts[0].run(move || Overlay::start(other)).unwrap();
     assert_ne!(other.listen_address().port(), 0);
     let refused = block_on(other.set_routes(routes(1, &[]), &[]));
-    assert!(matches!(refused, Err(LinkError::PoolTaken { .. })), "{refused:?}");
+    assert_matches!(refused, Err(LinkError::PoolTaken { .. }));
 
     undisturbed(|| drop(other));
     assert!(has_route(&pair.hosts[0], INTERFACE), "the second node took the route of the first");

@@ -46,7 +46,7 @@ impl Default for Limits {
             requests_per_client: 4_096,
             first_request: Duration::from_secs(10),
             idle: Duration::from_secs(75),
-            stall: Duration::from_secs(60),
+            stall: Duration::from_mins(1),
             wait_for_task: Duration::from_secs(10),
             connect: Duration::from_secs(2),
             ejection: Duration::from_secs(5),

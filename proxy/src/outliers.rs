@@ -29,7 +29,7 @@ const REMAINING_FACTOR: u32 = 2;
 /// The longest delay before a trial, as a multiple of the first delay.
 const DELAY_FACTOR_MAX: u32 = 12;
 /// The delays start again from the first delay when a task has not been an outlier for this time.
-const PROBATION: Duration = Duration::from_secs(600);
+const PROBATION: Duration = Duration::from_mins(10);
 /// A recovered task is reported for this much longer, so that the report of a task that keeps relapsing is steady.
 const REPORT_AFTER_RECOVERY: Duration = Duration::from_secs(10);
 /// A task is no longer reported when its last failure is this old. This exceeds the longest delay before a trial.
@@ -37,7 +37,7 @@ const REPORT_MAX: Duration = Duration::from_secs(90);
 /// Clients often leave within this time for reasons of their own, such as a click on another link.
 pub(crate) const USUAL_WAIT: Duration = Duration::from_millis(500);
 /// The time that a new task has to accept its first connection. Without a health check, it is ready before it listens.
-const START_MAX: Duration = Duration::from_secs(300);
+const START_MAX: Duration = Duration::from_mins(5);
 /// A waiting request tries to connect many times a second. Only one failure in this period counts.
 const CONNECTION_FAILURE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -233,7 +233,7 @@ impl Outliers {
 
     /// Returns the requests whose outcome a watch has decided, starting with the watched request.
     pub(crate) fn end_watch(&mut self, address: SocketAddr) -> Vec<Source> {
-        self.tasks.get_mut(&address).map(|task| std::mem::take(&mut task.watched)).unwrap_or_default()
+        self.tasks.get_mut(&address).map_or_default(|task| std::mem::take(&mut task.watched))
     }
 
     /// Returns `true` if a task would not be failing without one client or one path, and other requests succeed.

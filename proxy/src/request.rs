@@ -266,7 +266,7 @@ fn host(authority: &HeaderValue) -> Option<Cow<'_, str>> {
         return None;
     }
 
-    let host = host.strip_suffix('.').unwrap_or(host);
+    let host = host.trim_suffix('.');
     let has_capitals = host.bytes().any(|byte| byte.is_ascii_uppercase());
     Some(if has_capitals { Cow::Owned(host.to_ascii_lowercase()) } else { Cow::Borrowed(host) })
 }

@@ -211,7 +211,7 @@ fn rest(mut stream: TcpStream) -> String {
     if let Err(error) = stream.read_to_end(&mut received) {
         assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the connection is still open");
     }
-    String::from_utf8_lossy(&received).into_owned()
+    String::from_utf8_lossy_owned(received)
 }
 
 fn request(method: &str, body: &str) -> String {

@@ -35,7 +35,7 @@ const ANTI_ENTROPY_KINDS: [u16; 7] = [2, 3, 4, 6, 7, 9, 10];
 /// The message kinds that can carry a write.
 const WRITE_KINDS: [u16; 4] = [4, 5, 7, 13];
 /// How long the nodes may take to converge after the last update.
-const CONVERGENCE_MAX: Duration = Duration::from_secs(600);
+const CONVERGENCE_MAX: Duration = Duration::from_mins(10);
 
 /// The arguments of the `dissemination` command.
 #[derive(Clone, Debug, clap::Args)]

@@ -111,8 +111,8 @@ impl Default for Scenario {
             crashes: 0,
             reset: false,
             tunnels: true,
-            idle: Duration::from_secs(60),
-            time_limit: Duration::from_secs(120),
+            idle: Duration::from_mins(1),
+            time_limit: Duration::from_mins(2),
         }
     }
 }

@@ -101,7 +101,7 @@ impl Fault {
 
     /// Returns the fault's name on the command line and in files.
     pub fn name(self) -> String {
-        clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
+        clap::ValueEnum::to_possible_value(&self).map_or_default(|value| value.get_name().to_owned())
     }
 }
 

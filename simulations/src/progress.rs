@@ -17,6 +17,6 @@ pub(crate) fn print(world: &mut World, wrong: Option<&String>) {
     let seed = world.options.seed;
     let seconds = world.at_us as f64 / 1e6;
     let messages = world.network.sent.0;
-    let waits = wrong.map_or(String::new(), |what| format!("; waiting for: {what}"));
+    let waits = wrong.map_or_default(|what| format!("; waiting for: {what}"));
     eprintln!("seed {seed}: {seconds:.1} s simulated, {messages} messages{waits}");
 }

@@ -376,7 +376,7 @@ fn join(world: &mut World) -> Result<(), Outcome> {
 fn availability(world: &mut World, at: usize, node: usize) -> Availability {
     let id = world.nodes[node].id;
     let wanted = world.core(at).and_then(|core| core.intent().nodes().get(&id).cloned());
-    wanted.map(|wanted| wanted.spec.availability).unwrap_or_default()
+    wanted.map_or_default(|wanted| wanted.spec.availability)
 }
 
 /// Sets the availability of `node` with a command on node `at`.

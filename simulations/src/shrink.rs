@@ -154,7 +154,7 @@ mod tests {
         // A limit on the runs, unlike a limit on the time, gives the same result on a busy machine.
         let runs = std::cell::Cell::new(0);
         let limited = |script: &Script| (runs.replace(runs.get() + 1) < 16).then(|| failure(script)).flatten();
-        let shrunk = shrink(&script, Duration::from_secs(3_600), limited).expect("a node that keeps its tasks fails");
+        let shrunk = shrink(&script, Duration::from_hours(1), limited).expect("a node that keeps its tasks fails");
 
         assert!(shrunk.script.steps.len() < script.steps.len() && shrunk.tried > 0, "{} tried", shrunk.tried);
         assert!(shrunk.script.options.faults.is_empty(), "{:?}", shrunk.script.options.faults);

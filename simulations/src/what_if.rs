@@ -29,7 +29,7 @@ use crate::world::World;
 /// How often the running replicas are counted.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the cluster has to start all services before the fault.
-const START_MAX: Duration = Duration::from_secs(60);
+const START_MAX: Duration = Duration::from_mins(1);
 /// How long replicas are counted after the fault: a base time plus a time per affected node, because failures are
 /// detected one at a time.
 const AFTER: Duration = Duration::from_secs(40);

@@ -23,7 +23,7 @@ pub fn architecture() -> &'static str {
 
 /// Returns `true` if `OS`, `ARCHITECTURE` or `OS/ARCHITECTURE[/VARIANT]` describes this machine.
 pub fn is_own_platform(platform: &str) -> bool {
-    let architecture = platform.strip_prefix("linux/").unwrap_or(platform).split('/').next().unwrap_or_default();
+    let architecture = platform.trim_prefix("linux/").split('/').next().unwrap_or_default();
     platform == "linux" || [self::architecture(), std::env::consts::ARCH].contains(&architecture)
 }
 

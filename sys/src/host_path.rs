@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// A path that has not responded for this long is reported.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 /// The start of a container waits longer, because a disk may have to spin up.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CHECKS_MAX: usize = 1_024;
 

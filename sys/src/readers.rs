@@ -131,7 +131,7 @@ mod tests {
     async fn jobs_are_limited_and_end_with_their_callers() {
         static LANE: Lane = Lane::new();
         static STARTED: AtomicUsize = AtomicUsize::new(0);
-        let limit = Duration::from_secs(60);
+        let limit = Duration::from_mins(1);
 
         let mut callers = JoinSet::new();
         for _ in 0..3 * threads() {

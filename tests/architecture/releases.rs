@@ -20,7 +20,7 @@ fn new_format_has_a_new_version() {
     let released_format: u16 = last[2].parse().expect("a format is a number");
 
     let source = read(&root().join("cluster/src/wire/extension.rs"));
-    let format = source.lines().find_map(|line| line.strip_prefix("pub const FORMAT: u16 = ")?.strip_suffix(';'));
+    let format = source.lines().find_map(|line| line.strip_circumfix("pub const FORMAT: u16 = ", ';'));
     let format: u16 = format.expect("the core defines its format").parse().expect("a format is a number");
 
     if format != released_format {

@@ -306,7 +306,7 @@ fn wait_ends_when_a_task_is_removed(cluster: &mut Hosts) -> Result<()> {
 
     for (task, removal) in [(&tasks[0], format!("rm -f {}", tasks[0])), (&tasks[1], "service rm gone".to_owned())] {
         let mut stream = UnixStream::connect(first.node.socket())?;
-        stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+        stream.set_read_timeout(Some(Duration::from_mins(1)))?;
         write!(stream, "POST /containers/{task}/wait?condition=removed HTTP/1.0\r\nContent-Length: 0\r\n\r\n")?;
         // The headers show that the node has found the container.
         stream.read_exact(&mut [0])?;

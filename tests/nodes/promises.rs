@@ -89,7 +89,7 @@ fn test(case: Case) -> Result<()> {
     let name = case.name();
     let logs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("promises").join(&name);
     world.machines.save_logs(&logs)?;
-    let binary = other_binary.map(|path| format!("{BINARY}={} ", path.display())).unwrap_or_default();
+    let binary = other_binary.map_or_default(|path| format!("{BINARY}={} ", path.display()));
     Err(error.context(format!(
         "\n{}\n\nThe logs are in {}. To repeat this case, run:\n    {binary}{SELECTION}={name} scripts/test --test \
          promises\n{name}",

@@ -1,5 +1,6 @@
 //! Tests of the client against literal requests and responses.
 
+use std::assert_matches;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
@@ -108,5 +109,5 @@ async fn failure_in_a_progress_stream_is_an_error() {
     let body = "{\"status\":\"Pulling\",\"progressDetail\":{}}\r\n\r\n{\"errorDetail\":{\"message\":\"denied\"}}\r\n";
     let mut messages = responding(200, body).pull_image("web").await.unwrap();
     assert_eq!(messages.try_next().await.unwrap().unwrap().status.as_deref(), Some("Pulling"));
-    assert!(matches!(messages.try_next().await, Err(ClientError::Failed(message)) if message == "denied"));
+    assert_matches!(messages.try_next().await, Err(ClientError::Failed(message)) if message == "denied");
 }

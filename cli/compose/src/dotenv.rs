@@ -99,7 +99,7 @@ fn split(statement: &str) -> (&str, Option<&str>) {
 /// Removes the spaces and one pair of quotes around a value.
 fn without_quotes(value: &str) -> &str {
     let value = value.trim();
-    let inside = |quote| value.strip_prefix(quote).and_then(|value| value.strip_suffix(quote));
+    let inside = |quote| value.strip_circumfix(quote, quote);
     inside('"').or_else(|| inside('\'')).unwrap_or(value)
 }
 

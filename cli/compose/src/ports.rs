@@ -52,7 +52,7 @@ pub(super) fn split_range(text: &str) -> Option<Vec<String>> {
     let address = address.or_else(|| loopback(&ports[0]).map(|address| address.to_string())).unwrap_or_default();
     let protocol = text.split_once('/').map_or("tcp", |(_, protocol)| protocol);
     let item = |port: &EndpointPortConfig| {
-        let published = port.published_port.map(|number| number.to_string()).unwrap_or_default();
+        let published = port.published_port.map_or_default(|number| number.to_string());
         format!("{address}:{published}:{}/{protocol}", port.target_port.unwrap_or_default())
     };
     Some(ports.iter().map(item).collect())

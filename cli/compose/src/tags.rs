@@ -68,7 +68,7 @@ fn read<'a>(events: &mut impl Iterator<Item = Event<'a>>, anchors: &mut BTreeMap
         }
     };
 
-    node.tag = tag.map(|tag| tag.suffix().to_owned()).unwrap_or_default();
+    node.tag = tag.map_or_default(|tag| tag.suffix().to_owned());
     // The parser numbers the anchors from 1.
     if anchor != 0 {
         anchors.insert(anchor, node.clone());

@@ -1,5 +1,6 @@
 //! Tests that read realistic and invalid Compose files.
 
+use std::assert_matches;
 use std::io;
 use std::path::Path;
 
@@ -479,10 +480,10 @@ fn alias_bombs_and_deep_nesting_fail() {
         let before = format!("*a{}, ", level - 1).repeat(10);
         text.push_str(&format!("x-{level}: &a{level} [{before}]\n"));
     }
-    assert!(matches!(stack(&text), Err(ComposeError::Yaml(_))));
+    assert_matches!(stack(&text), Err(ComposeError::Yaml(_)));
 
     let deep = format!("x-a: {}1{}", "[".repeat(5_000), "]".repeat(5_000));
-    assert!(matches!(stack(&deep), Err(ComposeError::Yaml(_))));
+    assert_matches!(stack(&deep), Err(ComposeError::Yaml(_)));
 }
 
 fn built(texts: &[&str]) -> Result<Stack, ComposeError> {

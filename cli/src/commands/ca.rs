@@ -121,7 +121,7 @@ fn lines(ca: &Ca) -> Vec<String> {
     let row = |node: &Holder| {
         let state = if node.up { "up" } else { "down" };
         let root = if node.present { "present" } else { "old" };
-        [node.name.clone(), state.to_owned(), root.to_owned(), node.until_ms.map(date).unwrap_or_default()]
+        [node.name.clone(), state.to_owned(), root.to_owned(), node.until_ms.map_or_default(date)]
     };
     lines.push(String::new());
     lines.extend(table(["NODE", "STATE", "ROOT", "VALID UNTIL"], &ca.nodes.iter().map(row).collect::<Vec<_>>()));

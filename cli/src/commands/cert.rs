@@ -117,7 +117,7 @@ fn list(certificates: &[ShownCertificate], no_trunc: bool, output: &mut Output) 
                 None => "acme".to_owned(),
             },
             shown.issuer.clone().unwrap_or_default(),
-            shown.until_ms.map(date).unwrap_or_default(),
+            shown.until_ms.map_or_default(date),
             if no_trunc { error.to_owned() } else { short_line(error, ERROR_BYTES_MAX) },
         ]
     };
@@ -168,7 +168,7 @@ async fn configure(args: ConfigArgs, client: &Client, output: &mut Output) -> an
 pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
     let host = &shown.name;
     let issuer = shown.issuer.as_deref().unwrap_or_default();
-    let until = shown.until_ms.map(date).unwrap_or_default();
+    let until = shown.until_ms.map_or_default(date);
     let mut lines = vec![match shown.state {
         CertificateState::Missing | CertificateState::Ordering => format!("{host} has no certificate"),
         CertificateState::Expired => format!("{host} has a certificate from {issuer} that expired at {until} UTC"),
@@ -178,7 +178,7 @@ pub(super) fn explanation(shown: &ShownCertificate) -> Vec<String> {
 
     let next = shown.next_attempt_ms.map(|at_ms| {
         let wait = duration(Duration::from_millis(at_ms.saturating_sub(now_ms()))).to_lowercase();
-        let limit = shown.delayed_by.as_ref().map(|limit| format!(", because {limit}")).unwrap_or_default();
+        let limit = shown.delayed_by.as_ref().map_or_default(|limit| format!(", because {limit}"));
         format!("in {wait}{limit}")
     });
     let update = shown.secret.as_ref().map(|name| format!("{name}; replace it with `shoal secret update {name} FILE`"));

@@ -72,7 +72,7 @@ fn heading(root: &Command, title: &str) -> String {
 
 fn row(root: &Command, command: &Command) -> String {
     let style = root.get_styles().get_literal();
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     format!("  {style}{:<12}{style:#}  {about}\n", command.get_name())
 }
 

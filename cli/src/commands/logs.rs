@@ -155,7 +155,7 @@ pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::R
         Ok(())
     })
     .await?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 /// Runs `shoal service logs`.

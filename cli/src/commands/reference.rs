@@ -91,7 +91,7 @@ fn contents(root: &Command) -> String {
 fn section(path: &str, command: &Command) -> Vec<String> {
     let depth = path.matches(' ').count();
     let heading = if depth < 2 { "##" } else { "###" };
-    let about = command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default();
+    let about = command.get_long_about().or(command.get_about()).map_or_default(ToString::to_string);
     let usage = command.clone().render_usage().to_string();
     let mut blocks = vec![
         format!("{heading} {path}"),
@@ -146,7 +146,7 @@ fn description(arg: &Arg) -> String {
     let help = if arg.get_id() == "help" {
         "Print help".to_owned()
     } else {
-        arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default()
+        arg.get_long_help().or(arg.get_help()).map_or_default(ToString::to_string)
     };
     let mut lines = vec![sentence(&escape(&help)).replace("\n\n", "<br>").replace('\n', " ")];
 
@@ -179,7 +179,7 @@ fn examples(text: &str) -> Vec<String> {
     let mut lines = text.trim_start_matches("Examples:").lines().peekable();
     let mut code = Vec::new();
     while let Some(line) = lines.next_if(|line| line.is_empty() || line.starts_with("  ")) {
-        code.push(line.strip_prefix("  ").unwrap_or(line));
+        code.push(line.trim_prefix("  "));
     }
 
     let mut blocks = vec!["Examples:".to_owned(), format!("```sh\n{}\n```", code.join("\n").trim())];
@@ -191,7 +191,7 @@ fn examples(text: &str) -> Vec<String> {
 }
 
 fn summary(command: &Command) -> String {
-    escape(&command.get_about().map(ToString::to_string).unwrap_or_default())
+    escape(&command.get_about().map_or_default(ToString::to_string))
 }
 
 fn link(text: &str, path: &str) -> String {

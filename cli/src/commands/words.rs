@@ -12,7 +12,7 @@ const ERROR_CHARS_MAX: usize = 30;
 
 /// Truncates an ID or digest.
 pub(super) fn short_id(id: &str) -> String {
-    id.strip_prefix("sha256:").unwrap_or(id).chars().take(ID_CHARS).collect()
+    id.trim_prefix("sha256:").chars().take(ID_CHARS).collect()
 }
 
 /// Quotes and truncates an error message.
@@ -36,13 +36,13 @@ pub(super) fn joined<'a>(labels: impl IntoIterator<Item = (&'a String, &'a Strin
 /// Converts the first letter to upper case.
 pub(super) fn capitalised(word: &str) -> String {
     let mut characters = word.chars();
-    characters.next().map_or_else(String::new, |first| first.to_uppercase().chain(characters).collect())
+    characters.next().map_or_default(|first| first.to_uppercase().chain(characters).collect())
 }
 
 /// Formats a timestamp like `5 seconds ago`. Returns an empty string if the timestamp is missing or invalid.
 pub(super) fn ago(rfc3339: Option<&str>) -> String {
     let then_ms = rfc3339.and_then(parse_rfc3339);
-    then_ms.map_or_else(String::new, |then_ms| {
+    then_ms.map_or_default(|then_ms| {
         format!("{} ago", duration(Duration::from_millis(now_ms().saturating_sub(then_ms))).to_lowercase())
     })
 }

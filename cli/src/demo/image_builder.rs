@@ -110,5 +110,5 @@ fn check_name(name: &str) -> Result<(), BuildError> {
         && name.len() <= 1024
         && !name.contains('\0')
         && components().all(|component| !matches!(component, "" | "." | ".."));
-    if valid { Ok(()) } else { Err(BuildError::Name(name.chars().take(200).collect())) }
+    valid.ok_or_else(|| BuildError::Name(name.chars().take(200).collect()))
 }

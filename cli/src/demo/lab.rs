@@ -131,7 +131,7 @@ impl Lab {
     pub(super) fn show_logs(&self, printer: &Printer) {
         for host in &self.hosts {
             let Ok(text) = fs::read(host.log()) else { continue };
-            let text = String::from_utf8_lossy(&text).into_owned();
+            let text = String::from_utf8_lossy_owned(text);
             let lines: Vec<&str> = text.lines().collect();
             printer.detail(format!("the log of {} ends with:", host.name));
             for line in &lines[lines.len().saturating_sub(LOG_LINES)..] {

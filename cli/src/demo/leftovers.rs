@@ -78,7 +78,7 @@ impl Leftovers {
         let all_namespaces = lab::namespaces();
         let process_filter = ProcessFilter {
             namespaces: all_namespaces.iter().filter_map(Namespace::number).collect(),
-            nodes: directory.as_deref().map(nodes).unwrap_or_default(),
+            nodes: directory.as_deref().map_or_default(nodes),
         };
         let found = directory.is_some() || !process_filter.namespaces.is_empty();
 

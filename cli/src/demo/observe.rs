@@ -122,7 +122,7 @@ pub(super) async fn command(host: &Host, line: &str) -> anyhow::Result<String> {
         .process_group(0)
         .output();
 
-    let output = tokio::time::timeout(Duration::from_secs(120), run)
+    let output = tokio::time::timeout(Duration::from_mins(2), run)
         .await
         .with_context(|| format!("shoal {line}: timed out"))??;
 

@@ -25,7 +25,7 @@ const REPLICAS: i64 = 3;
 /// The published port of the service.
 const PORT: u16 = 8080;
 /// The timeout of each step. It allows for a slow and busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// How long the traffic of idle nodes is measured.
 const IDLE: Duration = Duration::from_secs(5);
 /// How long the final state must stay stable.

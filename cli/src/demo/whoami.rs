@@ -226,7 +226,7 @@ fn read_head(mut stream: &TcpStream) -> io::Result<Option<String>> {
             return Ok(None);
         }
     }
-    Ok(Some(String::from_utf8_lossy(&head).into_owned()))
+    Ok(Some(String::from_utf8_lossy_owned(head)))
 }
 
 /// Builds the page from the task's environment variables and the hostname.

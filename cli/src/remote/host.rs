@@ -70,7 +70,7 @@ impl FromStr for SshHost {
             }
             _ => (address, None),
         };
-        let unbracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name);
+        let unbracketed = name.strip_circumfix('[', ']').unwrap_or(name);
         let name = match unbracketed.parse::<Ipv6Addr>() {
             Ok(address) => address.to_string(),
             Err(_) => plain_word("host name", name)?,
@@ -104,9 +104,9 @@ fn plain_word(what: &str, word: &str) -> Result<String, String> {
 
 impl fmt::Display for SshHost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
+        let user = self.user.as_ref().map_or_default(|user| format!("{user}@"));
         let name = if self.name.contains(':') { format!("[{}]", self.name) } else { self.name.clone() };
-        let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
+        let port = self.port.map_or_default(|port| format!(":{port}"));
         let path = utf8_percent_encode(self.socket.as_deref().unwrap_or_default(), ESCAPED_IN_PATH);
         write!(f, "ssh://{user}{name}{port}{path}")
     }

@@ -188,7 +188,7 @@ impl Settings {
     pub async fn of(host: &SshHost) -> Self {
         let mut ssh = Command::new("ssh");
         let output = ssh.arg("-G").args(host.arguments()).stdin(Stdio::null()).kill_on_drop(true).output().await;
-        Self(output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default())
+        Self(output.map_or_default(|output| String::from_utf8_lossy(&output.stdout).into_owned()))
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {

@@ -13,7 +13,7 @@ const FLAPS_MIN: u32 = 3;
 /// The maximum number of flapping members, which must fit into one item of the report.
 const FLAPPING_MAX: usize = 16;
 /// A series ends when the member has not gone down for this long.
-const SERIES_GAP: Duration = Duration::from_secs(300);
+const SERIES_GAP: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Absences {

@@ -331,7 +331,7 @@ impl Agent {
                 self.learn(now, cluster, slot, service, aim);
             }
 
-            let live = live.get(&slot).map(Vec::as_slice).unwrap_or_default();
+            let live = live.get(&slot).map_or_default(Vec::as_slice);
             let candidate = Candidate { slot, service, aim, before, live };
             let (block, resources) = match self.admit(now, cluster, block, candidate, goals) {
                 Ok(admitted) => admitted,

@@ -16,7 +16,7 @@ use crate::reports::task::{TaskReport, TaskState};
 use crate::view::Services;
 
 /// How long after its start a daemon assumes that a service which it has never seen writes to all storage.
-const UNKNOWN: Duration = Duration::from_secs(60);
+const UNKNOWN: Duration = Duration::from_mins(1);
 
 /// Remembers the specs of removed services, because reports do not list the mounts of tasks.
 #[derive(Clone, Debug, Default)]

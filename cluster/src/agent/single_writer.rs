@@ -42,7 +42,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 const FREE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a queued slot waits for each batch of slots ahead of it, if none of those slots finishes its move.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
+const QUEUE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Replaces [`FENCE`] if an operator has confirmed that a member is off, which may be true of its daemon only. The
 /// task's shim stops the task 20 s after the daemon last renewed its lease.

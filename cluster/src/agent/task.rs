@@ -188,6 +188,6 @@ impl Task {
 
     /// Returns how long the task has run.
     pub(super) fn ran(&self, now: Instant) -> Duration {
-        self.running_since.map_or(Duration::ZERO, |since| now.since(since))
+        self.running_since.map_or_default(|since| now.since(since))
     }
 }

@@ -248,7 +248,7 @@ impl World {
     }
 
     fn own(&self) -> Vec<&TaskReport> {
-        self.reports.of(&id(0)).map(|own| own.tasks.values().collect()).unwrap_or_default()
+        self.reports.of(&id(0)).map_or_default(|own| own.tasks.values().collect())
     }
 
     /// Returns the sorted slots and revisions of the tasks in this state.

@@ -14,7 +14,7 @@ use crate::intent::key::{Key, Kind};
 use crate::mutation::{self, Mutation};
 
 /// How long a removed node may still run tasks, which their successors must wait for.
-const STOP_TIME: Duration = Duration::from_secs(5 * 60);
+const STOP_TIME: Duration = Duration::from_mins(5);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -18,7 +18,7 @@ use crate::reports::task::TaskState;
 /// The time between two checks of the progress. All nodes learn of the last start within this time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A recovery ends after this time even if slots have not arrived. It is longer than the wait of a fenced slot.
-const DURATION_MAX: Duration = Duration::from_secs(60);
+const DURATION_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecoveryController {

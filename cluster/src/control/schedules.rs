@@ -32,7 +32,7 @@ const LATE: Duration = Duration::from_secs(5);
 const CLOCK_STEP_MAX_MS: u64 = 3 * 60 * 1_000;
 
 /// How long the runs of an unknown job are kept. The job's own entry may still be in transit.
-const ORPHAN_GRACE: Duration = Duration::from_secs(60);
+const ORPHAN_GRACE: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScheduleController {

@@ -15,7 +15,7 @@ use crate::plan;
 use crate::reports::standing::Standing;
 
 /// How long a node that has started without a majority waits, before it trusts its own records.
-const BOOT_WAIT: Duration = Duration::from_secs(5 * 60);
+const BOOT_WAIT: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Debug)]
 pub(crate) struct StandingController {

@@ -52,7 +52,7 @@ pub(super) fn permitted(ctx: &Context, ruling: Ruling) -> Option<Ruling> {
         return Some(ruling);
     }
 
-    let canary = ctx.intent.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
+    let canary = ctx.intent.ruling(service).map_or_default(|(ruling, _)| ruling.canary);
     Some(Ruling { verdict: Verdict::Paused, canary, ..ruling })
 }
 

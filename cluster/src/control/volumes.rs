@@ -16,7 +16,7 @@ use crate::intent::model::volume::Claim;
 use crate::signer::AuthorProof;
 
 /// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
-const ALONE: Duration = Duration::from_secs(10 * 60);
+const ALONE: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeController {

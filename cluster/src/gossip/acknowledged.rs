@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn tombstone_ages_within_two_horizons() {
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_hours(24);
         let at = |days: u32| Instant::default() + day * days;
         let mut acknowledged = Acknowledged::default();
 
@@ -104,7 +104,7 @@ mod tests {
         let last = KEPT_FOR_ABSENT_MAX + 7;
         for (is_up, expected) in [(true, 0), (false, 7)] {
             let members = [(NodeId([1; 32]), is_up)].into_iter();
-            let upto = Acknowledged::default().by_all(Instant::default(), Duration::from_secs(60), last, members);
+            let upto = Acknowledged::default().by_all(Instant::default(), Duration::from_mins(1), last, members);
             assert_eq!(upto, expected);
         }
     }
@@ -113,7 +113,7 @@ mod tests {
     fn long_absent_member_is_ignored() {
         let one = NodeId([1; 32]);
         let two = NodeId([2; 32]);
-        let hour = Duration::from_secs(3_600);
+        let hour = Duration::from_hours(1);
         let at = |hours: u32| Instant::default() + hour * hours;
         let mut acknowledged = Acknowledged::default();
         assert_eq!(acknowledged.by_all(at(0), hour * 24, 9, core::iter::empty()), 9);

@@ -111,7 +111,7 @@ impl Gossip {
             return;
         }
         // The first collections come sooner, or a node that restarts often would never reach one.
-        let uptime = now.mono.since(Instant::default()).max(Duration::from_secs(60));
+        let uptime = now.mono.since(Instant::default()).max(Duration::from_mins(1));
         self.collect_at = now.mono + uptime.min(horizon / COLLECTIONS_PER_HORIZON);
         if mutation::on(Mutation::NeverCollected) {
             return;

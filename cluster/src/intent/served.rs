@@ -259,8 +259,7 @@ impl Served {
     fn refresh_rolling(&mut self, id: &ServiceId) {
         let rollout =
             self.service(id).filter(|service| !service.spec.mode.is_job()).and_then(|service| service.rollout);
-        let verdict =
-            rollout.map(|rollout| self.ruling(id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default());
+        let verdict = rollout.map(|rollout| self.ruling(id, rollout.id).map_or_default(|(ruling, _)| ruling.verdict));
 
         if verdict.is_some_and(Verdict::is_open) {
             self.rolling.insert(*id);
@@ -389,7 +388,7 @@ impl Served {
         match service.rollout {
             None => Verdict::Completed,
             Some(_) if service.spec.mode.is_job() => Verdict::Completed,
-            Some(rollout) => self.ruling(&service.id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default(),
+            Some(rollout) => self.ruling(&service.id, rollout.id).map_or_default(|(ruling, _)| ruling.verdict),
         }
     }
 

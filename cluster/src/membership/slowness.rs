@@ -11,7 +11,7 @@ use crate::limits::NODES_MAX;
 use crate::mutation::{self, Mutation};
 
 /// How long a member is considered slow unless it responds in time again.
-const MEMORY: Duration = Duration::from_secs(600);
+const MEMORY: Duration = Duration::from_mins(10);
 /// The number of consecutive timely responses after which a member is no longer considered slow.
 ///
 /// A member whose messages take up to 5 s achieves this by chance less than once in a hundred million attempts.

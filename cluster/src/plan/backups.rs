@@ -74,7 +74,7 @@ impl<'a> Status<'a> {
 
     pub fn findings(&self) -> Findings {
         let last = self.results().iter().max_by_key(|result| (result.findings.sequence, result.node));
-        last.map(|result| result.findings.clone()).unwrap_or_default()
+        last.map_or_default(|result| result.findings.clone())
     }
 
     /// Returns what a node has to start now.

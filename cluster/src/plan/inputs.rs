@@ -245,7 +245,7 @@ pub(super) fn node_input(member: &Member, intent: &Intent) -> NodeInput {
         manager: manages(intent, member),
         os: meta.os.clone(),
         architecture: meta.architecture.clone(),
-        labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
+        labels: spec.map_or_default(|spec| spec.labels.clone()),
         engine_labels: meta.labels.clone(),
         capacity: capacity(meta),
         active: takes_tasks(availability(intent, member)) && !meta.leaving,
@@ -287,7 +287,7 @@ pub(crate) fn capacity(meta: &NodeMeta) -> Amounts {
 /// The stored format decides, not the floor. After a full stop, a member's record shows its old release until its
 /// daemon has started. It has no report yet that would pin its slots, so a pause would move all of them.
 fn availability(intent: &Intent, member: &Member) -> Availability {
-    let wanted = intent.nodes().get(&member.id).map(|node| node.spec.availability).unwrap_or_default();
+    let wanted = intent.nodes().get(&member.id).map_or_default(|node| node.spec.availability);
     let is_behind = member.meta.wire_version < intent.stored_format();
     let least = if is_behind { Availability::Pause } else { Availability::Active };
     wanted.max(least)

@@ -366,7 +366,7 @@ pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Opt
     let goal = Goal::of(service, verdict);
     let Some(direction) = goal.direction() else { return late_completion(service, &goal, cluster) };
     let progress = Progress::of(service, &goal, cluster);
-    let canary = cluster.intent.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
+    let canary = cluster.intent.ruling(service).map_or_default(|(ruling, _)| ruling.canary);
 
     // No failure of a canary is tolerated, because the canary stands for all slots.
     let is_held = cluster.intent.undecided_canary(service).is_some();

@@ -1,5 +1,6 @@
 //! Tests updates with a canary, through drains, failures and partitions.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const AUTOMATIC: &[(&str, &str)] =
     &[(CANARY_LABEL, "1"), (HOLD_LABEL, "1m"), (ERROR_RATE_LABEL, "2%"), (HTTPS_LABEL, "web.example.com:80")];
 const GOOD: Sample = Sample { requests: 500, errors: 0 };
 const BAD: Sample = Sample { requests: 500, errors: 500 };
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn web(labels: &[(&str, &str)]) -> ServiceSpec {
     let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
@@ -39,7 +40,7 @@ fn holding(spec: ServiceSpec) -> World {
     let mut world = updating(spec);
     assert_eq!(judge(&mut world, 0, GOOD), Phase::Starting);
     world.run(MINUTE);
-    assert!(matches!(judge(&mut world, 0, GOOD), Phase::Holding { .. }));
+    assert_matches!(judge(&mut world, 0, GOOD), Phase::Holding { .. });
     world.heal();
     world
 }
@@ -107,7 +108,7 @@ fn drain_crash_and_scaling_keep_the_canary_in_its_slot() {
     for replicas in [1, 0, 5] {
         update(&mut world, |spec| spec.replicas = replicas);
         world.run(MINUTE);
-        assert!(matches!(judge(&mut world, 0, BAD), Phase::Holding { .. }));
+        assert_matches!(judge(&mut world, 0, BAD), Phase::Holding { .. });
     }
     assert_eq!(updated(&world), [1]);
 
@@ -132,7 +133,7 @@ fn rollback_returns_to_the_base_without_a_canary() {
         world.apply(0, Command::RollbackService { id, version, to: None }).unwrap();
         wait_for(&mut world, 0, Verdict::Completed);
         assert!(updated(&world).is_empty());
-        assert!(matches!(promote(&mut world), Err(CommandError::NoCanary(_))));
+        assert_matches!(promote(&mut world), Err(CommandError::NoCanary(_)));
     }
 }
 
@@ -141,10 +142,10 @@ fn another_manager_promotes_with_enough_time_and_requests() {
     let mut world = holding(web(AUTOMATIC));
     world.crash(0);
     world.nodes[0].containers.clear();
-    assert!(matches!(judge(&mut world, 1, GOOD), Phase::Holding { .. }));
+    assert_matches!(judge(&mut world, 1, GOOD), Phase::Holding { .. });
 
     world.run(MINUTE);
-    assert!(matches!(judge(&mut world, 1, Sample::default()), Phase::Inconclusive { .. }));
+    assert_matches!(judge(&mut world, 1, Sample::default()), Phase::Inconclusive { .. });
     assert_eq!(updated(&world), [1]);
 
     assert_eq!(judge(&mut world, 1, GOOD), Phase::Promoted);
@@ -157,7 +158,7 @@ fn finished_update_wins_over_a_rejection_beyond_a_partition() {
     let mut world = holding(web(AUTOMATIC));
     world.side = [2].into();
     promote(&mut world).unwrap();
-    assert!(matches!(judge(&mut world, 2, BAD), Phase::Rejected(_)));
+    assert_matches!(judge(&mut world, 2, BAD), Phase::Rejected(_));
     wait_for(&mut world, 0, Verdict::Completed);
 
     world.heal();
@@ -192,7 +193,7 @@ fn canary_that_crashes_late_needs_another_hold_time() {
     world.run(MINUTE / 2);
     fail(&mut world, 1);
     world.run(MINUTE / 2);
-    assert!(matches!(judge(&mut world, 0, GOOD), Phase::Inconclusive { .. }));
+    assert_matches!(judge(&mut world, 0, GOOD), Phase::Inconclusive { .. });
 
     world.run(MINUTE);
     assert_eq!(judge(&mut world, 0, GOOD), Phase::Promoted);
@@ -248,6 +249,6 @@ fn one_task_keeps_the_old_version() {
 fn canary_without_effect_is_refused() {
     let mut world = World::settled(1);
     for labels in [&[(CANARY_LABEL, "one")], &AUTOMATIC[1..], &AUTOMATIC[..3]] {
-        assert!(matches!(world.apply(0, Command::CreateService(web(labels))), Err(CommandError::Spec(_))));
+        assert_matches!(world.apply(0, Command::CreateService(web(labels))), Err(CommandError::Spec(_)));
     }
 }

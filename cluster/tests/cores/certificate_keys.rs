@@ -1,5 +1,6 @@
 //! Tests the commands for HTTPS certificates, and which nodes can decrypt their keys.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::{World, node_id};
@@ -110,7 +111,7 @@ fn a_manager_that_was_replaced_cannot_write_its_order() {
     world.run(Duration::from_secs(1));
 
     assert!(first.key.is_some() && read(&mut world, 0).key == first.key);
-    assert!(matches!(apply(&mut world, 0, write(first, None)), Err(CommandError::OutOfSequence { .. })));
+    assert_matches!(apply(&mut world, 0, write(first, None)), Err(CommandError::OutOfSequence { .. }));
 }
 
 #[test]

@@ -34,11 +34,11 @@ fn lone_node_renews_soon_after_a_jump_and_deletes_later() {
     world.run(Duration::from_secs(25));
     assert_eq!((certificate_end_ms(&world), expiring_tokens(&world)), (end_ms, 1));
 
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     assert!(certificate_end_ms(&world) > end_ms);
     assert_eq!(expiring_tokens(&world), 1);
 
-    world.run(Duration::from_secs(600));
+    world.run(Duration::from_mins(10));
     assert_eq!(expiring_tokens(&world), 0);
 }
 

@@ -1,5 +1,6 @@
 //! Tests small clusters of cores that join, converge and recover from their disks.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -105,7 +106,7 @@ fn update_does_not_replace_unseen_writes() {
     assert_eq!((world.views(0).conflicts.len(), world.views(0).services[0].spec.replicas), (1, 4));
 
     let refused = world.apply(0, Command::UpdateService { id, version, spec: spec("web", 6) }).unwrap_err();
-    assert!(matches!(&refused, CommandError::OutOfSequence { .. }), "{refused}");
+    assert_matches!(&refused, CommandError::OutOfSequence { .. });
     assert_eq!(world.views(0).conflicts.len(), 1, "the conflict is still shown");
 
     let version = read(&mut world, 0);
@@ -118,11 +119,11 @@ fn invalid_commands_return_specific_errors() {
     let mut world = World::new(1);
     let id = create(&mut world, 0, "web");
     let taken = world.apply(0, Command::CreateService(spec("WEB", 1)));
-    assert!(matches!(taken, Err(CommandError::NameTaken(name)) if name.as_str() == "web"));
+    assert_matches!(taken, Err(CommandError::NameTaken(name)) if name.as_str() == "web");
 
     let version = world.views(0).services[0].index;
     let renamed = world.apply(0, Command::UpdateService { id, version, spec: spec("other", 1) });
-    assert!(matches!(renamed, Err(CommandError::Rename { .. })));
+    assert_matches!(renamed, Err(CommandError::Rename { .. }));
 
     let updated = world.apply(0, Command::UpdateService { id, version, spec: spec("web", 5) });
     assert_eq!(updated, Ok(Receipt::Service { id, version: 2 }));
@@ -339,7 +340,7 @@ fn idle_cluster_sends_little_traffic() {
     world.run(Duration::from_secs(10));
 
     let before = world.sent_bytes.clone();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     for (sent, before) in world.sent_bytes.iter().zip(before) {
         let rate = (sent - before) / 60;
         println!("{rate} bytes per second");

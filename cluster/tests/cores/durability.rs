@@ -13,7 +13,7 @@ use shoal_cluster::{Command, Config, Event, Input, NodeId, Receipt, ServiceId};
 
 /// Keeps tombstones for ten minutes.
 fn short_horizon(config: &mut Config) {
-    config.tombstone_horizon = Duration::from_secs(600);
+    config.tombstone_horizon = Duration::from_mins(10);
 }
 
 fn create(world: &mut World, number: usize, name: &str) -> ServiceId {
@@ -50,7 +50,7 @@ fn tombstones_are_collected_after_horizon() {
     world.run(Duration::from_secs(500));
     assert_eq!(tombstones(&world), [5, 5, 5], "the horizon has not passed");
 
-    world.run(Duration::from_secs(300));
+    world.run(Duration::from_mins(5));
     assert_eq!(tombstones(&world), [0, 0, 0]);
     assert!(world.agreed());
     for number in 0..3 {
@@ -66,12 +66,12 @@ fn tombstones_wait_for_an_absent_member() {
 
     world.crash(2);
     world.apply(0, Command::RemoveService(id)).unwrap();
-    world.run(Duration::from_secs(300));
+    world.run(Duration::from_mins(5));
 
     // Node 2 returns for a minute and receives only membership messages. This restarts its period of absence.
     world.lost_kinds = (2..20).collect();
     world.start(2);
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     world.crash(2);
     world.lost_kinds.clear();
     world.run(Duration::from_secs(400));
@@ -80,7 +80,7 @@ fn tombstones_wait_for_an_absent_member() {
     world.start(2);
     world.run(Duration::from_secs(5));
     assert_eq!(names(&mut world, 2), ["stays"]);
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     assert_eq!(tombstones(&world), [0, 0, 0]);
 }
 
@@ -170,7 +170,7 @@ fn tombstone_of_an_unseen_service_outlasts_the_horizon() {
 fn collected_entries_leave_the_snapshot() {
     let mut world = with_tombstones(0);
     // A new node has one more record until it has received its share of the tasks.
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     let before = world.core(0).snapshot().len();
     for round in 0..40 {
         let id = create(&mut world, round % 3, &format!("s{round}"));
@@ -180,7 +180,7 @@ fn collected_entries_leave_the_snapshot() {
     world.run_until("all agree", World::agreed);
     assert!(world.core(0).snapshot().len() >= before + 40);
 
-    world.run(Duration::from_secs(900));
+    world.run(Duration::from_mins(15));
     // One extra record lists the collected tombstones.
     assert!(
         world.core(0).snapshot().len() <= before + 2,

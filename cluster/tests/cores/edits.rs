@@ -327,7 +327,7 @@ fn different_images_under_one_tag_are_a_conflict() {
         apply(&mut world, 0, tag("a", None));
         apply(&mut world, STALE, stale);
         world.heal();
-        world.run(Duration::from_secs(60));
+        world.run(Duration::from_mins(1));
         assert_eq!(Vec::from_iter(world.core(0).conflicts().iter().map(|conflict| conflict.name())), expected);
     }
 

@@ -1,5 +1,6 @@
 //! Tests how nodes of different releases read each other's writes, and when a newer format is activated.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::{World, meta, node_id, spec};
@@ -91,7 +92,7 @@ fn service_of_newer_format_is_frozen() {
     assert_eq!((&world.nodes[0].containers, &world.nodes[1].containers), (&before.0, &before.1));
 
     let update = Command::UpdateService { id, version: world.views(1).services[0].index, spec: spec("web", 2) };
-    assert!(matches!(world.apply(1, update), Err(CommandError::FormatNewer { needs, .. }) if needs == FORMAT + 3));
+    assert_matches!(world.apply(1, update), Err(CommandError::FormatNewer { needs, .. }) if needs == FORMAT + 3);
 
     world.apply(1, Command::RemoveService(id)).unwrap();
     world.run_until("the tasks have stopped", |world| world.nodes.iter().all(|node| node.containers.is_empty()));

@@ -21,7 +21,7 @@ const I_HAVE: u16 = 11;
 
 /// Disables anti-entropy rounds after the first round.
 fn no_rounds(config: &mut Config) {
-    config.sync_interval = Duration::from_secs(3_600);
+    config.sync_interval = Duration::from_hours(1);
 }
 
 fn met(count: usize, tune: fn(&mut Config)) -> World {

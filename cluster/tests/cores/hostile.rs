@@ -1,5 +1,6 @@
 //! Tests that bytes from broken or hostile peers cause no panic and that invalid data is rejected.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -254,7 +255,7 @@ fn golden_file_covers_every_kind() {
     assert_eq!(values, (0..u16::MAX).filter(understood).collect());
 
     // These assertions fail when a kind is added, so that the new kind gets a golden vector and is tested here.
-    assert!(matches!(Message::decode(&wire::encode_envelope(MESSAGE_KINDS + 1, &0)), Ok(None)));
+    assert_matches!(Message::decode(&wire::encode_envelope(MESSAGE_KINDS + 1, &0)), Ok(None));
     assert!(Record::decode(&wire::encode_envelope(RECORD_KINDS + 1, &0)).is_err_and(|error| error.contains("newer")));
 }
 

@@ -188,7 +188,7 @@ fn write_after_a_gap_still_spreads() {
     assert!(!left[1].intent.vector().knows(&lost.version.dot));
 }
 
-const HORIZON: Duration = Duration::from_secs(600);
+const HORIZON: Duration = Duration::from_mins(10);
 
 /// An hour ahead, in milliseconds.
 const AHEAD_MS: u64 = 3_600_000;

@@ -14,7 +14,7 @@ use shoal_cluster::{Command, Input, TaskEvent, TaskOutcome, TrustCommand};
 
 use crate::support::{World, node_id, spec};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// Returns a cluster that runs the only task of this service, and a node that does not have the task.
 fn cluster(count: usize, spec: ServiceSpec) -> (World, usize) {

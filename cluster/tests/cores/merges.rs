@@ -103,7 +103,7 @@ fn failed_update_does_not_undo_a_concurrent_update() {
         world.apply(1, Command::UpdateService { id, version: index, spec }).unwrap();
         world.run(Duration::from_secs(seconds));
         world.side.clear();
-        world.run(Duration::from_secs(120));
+        world.run(Duration::from_mins(2));
 
         let running: Vec<_> = world.nodes.iter().flat_map(|node| node.containers.values()).collect();
         assert_eq!(running.len(), 1, "{bad} {seconds}");

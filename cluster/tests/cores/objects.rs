@@ -1,5 +1,6 @@
 //! Tests that networks, secrets and configs reach all nodes and cannot be removed while they are in use.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ fn only_unused_objects_can_be_removed() {
 
     for command in [remove(), Command::RemoveNetwork(ObjectId([8; 16]))] {
         let refused = world.apply(1, command).unwrap_err();
-        assert!(matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web"), "{refused}");
+        assert_matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web");
     }
 
     let id = world.views(1).services[0].id;
@@ -154,7 +155,7 @@ fn update_works_despite_secret_conflict() {
     world.apply(0, Command::RemoveService(rival)).unwrap();
     let remove = Command::RemoveData { kind: DataKind::Secret, id: ObjectId([9; 16]) };
     let refused = world.apply(0, remove).unwrap_err();
-    assert!(matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web"), "{refused}");
+    assert_matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web");
 }
 
 /// During an update, tasks that have not been replaced yet or that roll back still need the previous spec's objects.
@@ -243,7 +244,7 @@ fn volumes_on_two_nodes_are_rejected() {
         spec
     };
     let refused = world.apply(2, Command::CreateService(mounting(&volumes))).unwrap_err();
-    assert!(matches!(refused, CommandError::VolumesApart { .. }), "{refused}");
+    assert_matches!(refused, CommandError::VolumesApart { .. });
 
     world.apply(2, Command::CreateService(mounting(&volumes[..1]))).unwrap();
     let id = world.views(2).services[0].id;
@@ -266,7 +267,7 @@ fn share_can_be_changed_at_the_limit() {
     }
 
     world.apply(0, write(0, ":/new")).unwrap();
-    assert!(matches!(world.apply(0, write(SHARES_MAX, ":/new")), Err(CommandError::TooManyObjects { .. })));
+    assert_matches!(world.apply(0, write(SHARES_MAX, ":/new")), Err(CommandError::TooManyObjects { .. }));
 }
 
 #[test]
@@ -349,6 +350,6 @@ fn settings_reach_all_nodes_and_reject_a_stale_update() {
     let mut world = World::settled(2);
     world.apply(0, update.clone()).unwrap();
     world.run_until("the settings arrive", |world| world.views(1).settings.version == 1);
-    assert!(matches!(world.apply(1, update), Err(CommandError::OutOfSequence { .. })));
+    assert_matches!(world.apply(1, update), Err(CommandError::OutOfSequence { .. }));
     assert_eq!(world.views(0).node_times.clone(), world.views(1).node_times);
 }

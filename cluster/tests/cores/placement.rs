@@ -1,5 +1,6 @@
 //! Tests placement in a small cluster: availability, constraints, global services and forecasts.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -206,6 +207,6 @@ fn node_updates_are_validated() {
 
     let long = BTreeMap::from([("k".to_string(), "v".repeat(1_000))]);
     let read = world.views(0).nodes[&node_id(0)].index;
-    assert!(matches!(world.apply(0, update(node_id(0), read, long)), Err(CommandError::NodeSpec(_))));
+    assert_matches!(world.apply(0, update(node_id(0), read, long)), Err(CommandError::NodeSpec(_)));
     assert_eq!(world.views(0).nodes[&node_id(0)].version, 1);
 }

@@ -3,6 +3,7 @@
 mod exclusive;
 mod https;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ fn port_conflict_error_names_the_owner() {
 
     let other = create(&mut world, 1, publishing("other", 8081)).unwrap();
     let refused = update(&mut world, 1, other, |spec| spec.endpoint.ports[0].published = 8080).unwrap_err();
-    assert!(matches!(refused, CommandError::Port(PortError::Taken { port: 8080, .. })), "{refused}");
+    assert_matches!(refused, CommandError::Port(PortError::Taken { port: 8080, .. }));
 
     update(&mut world, 1, other, |spec| spec.endpoint.ports[0].protocol = Protocol::Udp).unwrap();
     update(&mut world, 0, web, |spec| spec.endpoint.ports.clear()).unwrap();
@@ -113,7 +114,7 @@ fn first_port_claim_wins_after_partition() {
 
     world.side = BTreeSet::from([2]);
     let new = create(&mut world, 2, publishing("new", 8080)).unwrap();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     update(&mut world, 0, old, |spec| spec.endpoint.ports = vec![port(8080, PublishMode::Ingress)]).unwrap();
     world.run(Duration::from_secs(1));
     assert_eq!(wanted(&mut world, (Protocol::Tcp, 8080)), [vec![old], vec![old], vec![new]]);

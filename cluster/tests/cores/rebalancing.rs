@@ -13,7 +13,7 @@ use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskId};
 
 const TASKS: usize = 24;
 /// Longer than the rebalance delay plus all moves.
-const SETTLE: Duration = Duration::from_secs(60);
+const SETTLE: Duration = Duration::from_mins(1);
 
 /// Returns three stable nodes that run twelve services with one to three replicas.
 fn cluster() -> World {

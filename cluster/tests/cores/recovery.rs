@@ -155,7 +155,7 @@ fn other_changes_end_the_recovery() {
 #[test]
 fn recovery_ends_at_its_deadline_if_a_slot_does_not_start() {
     let mut world = cluster(1, 120);
-    let verbatim = [(HEARTBEAT.to_owned(), Duration::from_secs(300).as_nanos().to_string())].into();
+    let verbatim = [(HEARTBEAT.to_owned(), Duration::from_mins(5).as_nanos().to_string())].into();
     world.apply(0, Command::UpdateSettings { version: 1, verbatim }).unwrap();
     world.run(Duration::from_secs(5));
     power_off(&mut world, 1);

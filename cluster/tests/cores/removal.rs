@@ -92,7 +92,7 @@ fn removal_outlives_the_tombstone_horizon() {
     let id = world.views(0).services[0].id;
     world.apply(0, Command::RemoveService(id)).unwrap();
 
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     assert_eq!(world.core(1).intent().tombstone_count(), 0, "all tombstones are collected");
     for number in [0, 1] {
         world.compact(number);
@@ -142,7 +142,7 @@ fn mutual_removal_leaves_one_manager() {
     world.side.clear();
 
     // Neither node expects the other to return, but both still contact it occasionally.
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     world.run_until("both nodes agree on the removal", |world| (0..2).all(|at| out(world, at) == [0]));
     world.run_until("the other runs all", |world| world.nodes[0].containers.is_empty() && running(world) == 6);
     world.apply(1, Command::CreateService(spec("more", 1))).unwrap();
@@ -179,10 +179,10 @@ fn services_after_stale_removal(force: bool) -> Vec<String> {
     remove(&mut world, 0, 2, force).unwrap();
 
     world.side = [2].into();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     world.apply(2, Command::CreateService(spec("late", 1))).unwrap();
     world.side.clear();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
 
     world.crash(0);
     world.start(0);
@@ -205,7 +205,7 @@ fn removed_node_is_forgotten_but_stays_removed() {
     let mut world = world(3, short_horizon);
     world.crash(2);
     remove(&mut world, 0, 2, true).unwrap();
-    world.run(Duration::from_secs(7 * 60));
+    world.run(Duration::from_mins(7));
 
     let core = world.core(1);
     assert!(core.reports().of(&node_id(2)).is_none());

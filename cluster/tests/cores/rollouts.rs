@@ -185,7 +185,7 @@ fn restart_keeps_a_pinned_task_during_an_update() {
 /// returned. Also returns the number of that node.
 fn failed_over_during_update() -> (World, usize) {
     let mut world = World::new(3);
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     let mut web = spec("web", 1);
     web.update.order = UpdateOrder::StartFirst;
     web.update.monitor_ms = 60_000;
@@ -211,7 +211,7 @@ fn old_task_outlasts_monitor_time_on_another_node() {
     assert_eq!((world.nodes[home].containers.len(), count(&world)), (1, 2));
 
     // The monitor time begins again if the slot returns to its first node.
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     assert_eq!((rollout(&mut world).verdict, count(&world)), (Verdict::Completed, 1));
 }
 
@@ -241,7 +241,7 @@ fn old_tasks_keep_their_networks_until_the_update_completes() {
     let before = network(&mut world, 1, "before");
     let after = network(&mut world, 2, "after");
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     let networks = |world: &mut World| Vec::from_iter(world.views(0).names.networks["web"].keys().cloned());
 
     for (attachment, during, last) in [(before, ["before", "shoal"], "before"), (after, ["after", "before"], "after")] {
@@ -251,7 +251,7 @@ fn old_tasks_keep_their_networks_until_the_update_completes() {
         });
         assert_eq!(networks(&mut world), during);
 
-        world.run(Duration::from_secs(60));
+        world.run(Duration::from_mins(1));
         assert_eq!(networks(&mut world), [last]);
     }
 }

@@ -56,7 +56,7 @@ fn node_waits_for_its_peer_and_keeps_writes_that_only_it_has() {
     let containers = world.nodes[0].containers.clone();
 
     damage(&mut world, 0, 0);
-    world.run(Duration::from_secs(600));
+    world.run(Duration::from_mins(10));
     assert_eq!(world.apply(0, Command::CreateService(spec("new", 0))), Err(CommandError::StateDamaged));
     assert_eq!(world.core(0).written(), 0);
     assert_eq!(world.nodes[0].containers, containers);
@@ -70,7 +70,7 @@ fn two_damaged_nodes_wait_for_the_operator() {
     let mut world = world_with_history();
     damage(&mut world, 0, 0);
     damage(&mut world, 1, 0);
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     assert!(world.core(0).is_recovering() && world.core(1).is_recovering());
 
     world.apply(0, Command::Salvage).unwrap();

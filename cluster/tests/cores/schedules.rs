@@ -1,5 +1,6 @@
 //! Tests that scheduled jobs run once for each tick, through failures, partitions, updates and wrong clocks.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use crate::support::{World, spec};
@@ -187,7 +188,7 @@ fn operator_can_start_a_run() {
     let run = Command::RunJob(job(&world, 0).id);
     world.apply(1, run.clone()).unwrap();
     wait(&mut world, 2);
-    assert!(matches!(world.apply(0, run), Err(CommandError::StillRunning(_))));
+    assert_matches!(world.apply(0, run), Err(CommandError::StillRunning(_)));
     assert_eq!(finish(&mut world, 0), 1);
 
     tick(&mut world);

@@ -127,7 +127,7 @@ fn bad_revision_gives_up_on_the_second_node() {
     once.task.restart.condition = RestartCondition::None;
 
     create(&mut world, once);
-    world.run(Duration::from_secs(120));
+    world.run(Duration::from_mins(2));
     assert_eq!(world.nodes.iter().map(|node| node.refused).sum::<usize>(), 2);
     assert!(nodes_with_conditions(&mut world).is_empty());
 }
@@ -178,7 +178,7 @@ fn bad_revision_pauses_with_one_slot_down() {
         });
         assert!(took < Duration::from_secs(5), "layout {number}: {took:?}");
 
-        world.run(Duration::from_secs(120));
+        world.run(Duration::from_mins(2));
         let untouched = tasks(&world).filter(|task| before.contains(&task.id)).count();
         assert!(untouched + 2 >= before.len() && tasks(&world).count() + 1 >= before.len(), "layout {number}");
         assert!(nodes_with_conditions(&mut world).is_empty(), "layout {number}");
@@ -259,7 +259,7 @@ fn bad_update_stops_one_task_if_neither_revision_starts() {
         }
 
         update(&mut world, web);
-        world.run(Duration::from_secs(120));
+        world.run(Duration::from_mins(2));
 
         assert_eq!(world.views(0).rollouts[&web].verdict, Verdict::Paused);
         assert_eq!(tasks(&world).count(), replicas as usize - 1);
@@ -279,7 +279,7 @@ fn failed_rollback_pauses_or_shows_conditions() {
         }
 
         update(&mut world, web);
-        world.run(Duration::from_secs(120));
+        world.run(Duration::from_mins(2));
 
         let verdict = world.views(0).rollouts[&web].verdict;
         if verdict != Verdict::RollbackPaused {

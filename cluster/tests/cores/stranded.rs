@@ -7,7 +7,7 @@ use crate::support::{World, spec};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
 
-const SETTLE: Duration = Duration::from_secs(60);
+const SETTLE: Duration = Duration::from_mins(1);
 const CPU: u64 = 1_000_000_000;
 
 fn create(world: &mut World, spec: ServiceSpec) -> ServiceId {

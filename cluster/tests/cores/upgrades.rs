@@ -9,7 +9,7 @@ use shoal_cluster::{Command, TaskId};
 use crate::support::World;
 use crate::support::recorded::WORKER;
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// Clusters of four nodes, and the format at which each of them is held.
 const HELD: [(&str, u16); 3] = [

@@ -18,7 +18,7 @@ fn apply_as_user(world: &mut World, command: Command) {
 fn user_takes_over() {
     let mut world = World::settled(2);
     world.crash(1);
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     assert!(world.views(0).standing.is_isolated());
 
     apply_as_user(&mut world, Command::TakeOver);
@@ -33,7 +33,7 @@ fn user_salvages() {
     let records = world.nodes[0].disk.iter().cloned().map(|bytes| FoundRecord { bytes, is_verified: true }).collect();
     world.restore_disk(0, Vec::new());
     world.start_with(0, Some(DamagedLog { records }));
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
     assert!(world.core(0).is_recovering());
 
     apply_as_user(&mut world, Command::Salvage);

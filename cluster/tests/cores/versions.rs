@@ -1,5 +1,6 @@
 //! Tests that versions of services keep their secrets across partitions, and that the stored versions are bounded.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use shoal_cluster::{Command, CommandError, NewObject, ObjectId};
 const SECRET: ObjectId = ObjectId([1; 16]);
 const KIND: DataKind = DataKind::Secret;
 /// Longer than the time for which an unused version is kept.
-const AFTER_GRACE: Duration = Duration::from_secs(660);
+const AFTER_GRACE: Duration = Duration::from_mins(11);
 
 /// Returns a cluster with a secret that consists of the byte 0.
 fn world(count: usize) -> World {
@@ -170,7 +171,7 @@ fn stack_rollback_changes_everything_or_nothing() {
 
     let written = world.core(0).written();
     let refused = world.apply(0, Command::RollbackStack(deployment(1)));
-    assert!(matches!(refused, Err(CommandError::Version(VersionError::Irreversible { .. }))), "{refused:?}");
+    assert_matches!(refused, Err(CommandError::Version(VersionError::Irreversible { .. })));
     assert_eq!(world.core(0).written(), written);
 
     world.apply(0, Command::RemoveService(service(&world, "other").id)).unwrap();
@@ -261,7 +262,7 @@ fn stack_rollback_keeps_a_rotation_from_a_stale_manager() {
     }
     world.apply(2, replace(3)).unwrap();
     world.heal();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
 
     world.apply(0, Command::RollbackStack(deployment(2))).unwrap();
     assert_eq!(secrets(&world, "web")[0], 3);

@@ -90,8 +90,8 @@ fn decode(mut slot: &[u8], step: u64) -> Sums {
 }
 
 fn sums_of_one_second(sample: &Sample) -> impl Iterator<Item = f64> {
-    let load = sample.load.map(|load| [1.0, load.cpu, load.memory_bytes, load.disk_bytes]).unwrap_or_default();
-    let traffic = sample.traffic.map(|traffic| [1.0, traffic.requests, traffic.errors]).unwrap_or_default();
+    let load = sample.load.map_or_default(|load| [1.0, load.cpu, load.memory_bytes, load.disk_bytes]);
+    let traffic = sample.traffic.map_or_default(|traffic| [1.0, traffic.requests, traffic.errors]);
     load.into_iter().chain(traffic).chain(sample.traffic.unwrap_or_default().latencies)
 }
 

@@ -59,7 +59,7 @@ pub(super) fn split(line: &str, pattern: Option<&Pattern>, deadline: Instant) ->
         let earlier = &styles[..styles.partition_point(|(position, _)| *position <= from)];
         spans.push(Span {
             text: escape::line(&text[from..to].replace('\t', "    ")),
-            style: earlier.last().map(|(_, style)| *style).unwrap_or_default(),
+            style: earlier.last().map_or_default(|(_, style)| *style),
             is_match: matches.iter().any(|range| range.contains(&from)),
         });
     }

@@ -63,9 +63,7 @@ fn show_run(run: &JobRun) -> ShownRun {
     ShownRun {
         badge: Badge::of_run(run.state),
         started: Time::parse(&run.started_at),
-        duration: took_ms()
-            .map(|ms| shoal_api::units::duration(std::time::Duration::from_millis(ms)))
-            .unwrap_or_default(),
+        duration: took_ms().map_or_default(|ms| shoal_api::units::duration(std::time::Duration::from_millis(ms))),
         trigger: if run.scheduled_at.is_some() { "Schedule" } else { "Operator" },
     }
 }

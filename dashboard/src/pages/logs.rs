@@ -139,5 +139,5 @@ fn task_options(context: &Context<'_>, services: &[&Service]) -> Vec<(String, St
 }
 
 fn show_time(time: Option<Duration>) -> String {
-    time.map(|time| rfc3339(time.as_millis() as u64)).unwrap_or_default()
+    time.map_or_default(|time| rfc3339(time.as_millis() as u64))
 }

@@ -155,7 +155,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
             .enumerate()
             .map(|(index, version)| show_version(version, &specs[index], specs.get(index + 1)))
             .collect(),
-        groups: specs.first().map(Fields::groups).unwrap_or_default(),
+        groups: specs.first().map_or_default(Fields::groups),
     };
     Ok(Content::new(if service.is_job { "Jobs" } else { "Services" }, &service.name, &page))
 }

@@ -179,5 +179,5 @@ fn take_file(item: &mut Value, kind: &str, name_pointer: &str, directory: &str) 
 
 fn take(item: &mut Value, pointer: &str) -> String {
     let key = pointer.rsplit('/').next().unwrap_or_default();
-    value(key, &item.pointer_mut(pointer).map(Value::take).unwrap_or_default())
+    value(key, &item.pointer_mut(pointer).map_or_default(Value::take))
 }

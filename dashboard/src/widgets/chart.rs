@@ -153,8 +153,7 @@ fn draw(line: &Line, unit: Unit, top: f64) -> DrawnLine {
         start = end + 1;
     }
 
-    let texts: Vec<_> =
-        line.values.iter().map(|value| value.map(|value| unit.show(value)).unwrap_or_default()).collect();
+    let texts: Vec<_> = line.values.iter().map(|value| value.map_or_default(|value| unit.show(value))).collect();
     DrawnLine { name: line.name, tone: line.tone, stroke, area, texts: texts.join("|") }
 }
 

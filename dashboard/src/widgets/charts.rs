@@ -36,7 +36,7 @@ impl<'a> Charts<'a> {
         let period = Period::ALL.into_iter().find(|period| period.name == context.address.get("period"));
         let period = period.unwrap_or(Period::HOUR);
         let service = if matches!(subject, Subject::Service(_)) { services.first().copied() } else { None };
-        let routes = service.map(|service| service.routes.as_slice()).unwrap_or_default();
+        let routes = service.map_or_default(|service| service.routes.as_slice());
         let route = routes.iter().find(|route| *route == context.address.get("route"));
         let has_routes = services.iter().any(|service| !service.routes.is_empty());
         let has_traffic = has_routes && !matches!(subject, Subject::Node(_));

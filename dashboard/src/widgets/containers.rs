@@ -88,8 +88,8 @@ fn row<'a>(context: &Context<'_>, node: &'a str, container: &StandaloneContainer
         badge: badge(container, has_problem),
         detail: detail(container),
         ports: container.ports.iter().copied().take(PORTS_MAX).collect(),
-        cpu: usage.map(|usage| percent(usage.cpus)).unwrap_or_default(),
-        memory: container.usage.map(|usage| bytes(usage.memory_bytes)).unwrap_or_default(),
+        cpu: usage.map_or_default(|usage| percent(usage.cpus)),
+        memory: container.usage.map_or_default(|usage| bytes(usage.memory_bytes)),
         since: (since_ms > 0).then(|| Time::at(since_ms)),
     }
 }

@@ -86,8 +86,8 @@ impl<'a> TaskTable<'a> {
                 is_history,
                 is_outdated: task.is_outdated && !is_history,
                 detail: Prose(short_line(&task.detail, DETAIL_BYTES_MAX)),
-                cpu: usage.map(|usage| percent(usage.cpus)).unwrap_or_default(),
-                memory: usage.map(|usage| bytes(usage.memory_bytes)).unwrap_or_default(),
+                cpu: usage.map_or_default(|usage| percent(usage.cpus)),
+                memory: usage.map_or_default(|usage| bytes(usage.memory_bytes)),
                 since: task.since_ms.map(Time::at),
             }
         };

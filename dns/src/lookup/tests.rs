@@ -93,7 +93,7 @@ fn answers_with_task_addresses_are_remembered() {
         let mut names = Names::default();
         names.services.insert("db".to_owned(), vec![addresses(9)]);
         table.replace(&names);
-        assert_eq!(table.has_revealed_tasks("db", Duration::from_secs(3_600)), expected, "{name}");
+        assert_eq!(table.has_revealed_tasks("db", Duration::from_hours(1)), expected, "{name}");
     }
 }
 

@@ -93,7 +93,7 @@ impl Clock {
     }
 
     fn deadline(&self, at: Instant) -> tokio::time::Instant {
-        self.start + Duration::from_micros(at.as_micros()).min(Duration::from_secs(3_600) + self.start.elapsed())
+        self.start + Duration::from_micros(at.as_micros()).min(Duration::from_hours(1) + self.start.elapsed())
     }
 }
 

@@ -61,7 +61,7 @@ impl Https {
 
     /// Returns the reasons why this node does not serve all routes.
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings.as_ref().map(|warnings| warnings.borrow().clone()).unwrap_or_default()
+        self.warnings.as_ref().map_or_default(|warnings| warnings.borrow().clone())
     }
 
     /// Returns the counters of the proxy, or `None` if it is not running.

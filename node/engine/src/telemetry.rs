@@ -42,7 +42,7 @@ pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
 pub fn notify(event: &Event, core: &Cluster) {
     let name = |node: &NodeId| {
         let member = core.membership().members().get(node);
-        member.map(|member| member.meta.name.to_string()).unwrap_or_default()
+        member.map_or_default(|member| member.meta.name.to_string())
     };
 
     match event {

@@ -430,6 +430,8 @@ fn discard(top: &Path) -> io::Result<Option<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn name(text: &str) -> VolumeName {
@@ -507,7 +509,7 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(top.path().to_owned()).unwrap();
         let labels = BTreeMap::from([("a".to_owned(), "b".repeat(METADATA_BYTES_MAX as usize))]);
-        assert!(matches!(volumes.ensure(&name("data"), &labels), Err(VolumeError::TooLarge)));
+        assert_matches!(volumes.ensure(&name("data"), &labels), Err(VolumeError::TooLarge));
         assert_eq!(volumes.names().count(), 0);
     }
 

@@ -73,7 +73,7 @@ pub(crate) fn missing_object(images: &ImageStore, request: &Request) -> Option<A
         return None;
     }
 
-    match request.uri().path().strip_prefix('/')?.strip_suffix("/json")?.split_once('/')? {
+    match request.uri().path().strip_circumfix('/', "/json")?.split_once('/')? {
         ("images", name) if images.resolve(&percent_decode_str(name).decode_utf8_lossy()).is_none() => {
             Some(ApiError::NotFound(format!("No such image: {}", abbreviate(name))))
         }
@@ -84,7 +84,7 @@ pub(crate) fn missing_object(images: &ImageStore, request: &Request) -> Option<A
 
 /// Rejects a part of a route that only administrators may use. `action` is a phrase such as `create a local network`.
 pub(crate) fn require_admin(action: &str) -> Result<(), ApiError> {
-    if Permissions::current().is_admin() { Ok(()) } else { Err(denied(format!("only an administrator can {action}"))) }
+    Permissions::current().is_admin().ok_or_else(|| denied(format!("only an administrator can {action}")))
 }
 
 pub(crate) fn denied(reason: impl Into<String>) -> ApiError {

@@ -104,7 +104,7 @@ pub(super) fn unassigned_id(task: &TaskView) -> Option<TaskId> {
 
 /// Finds a task by the ID or name of its container. Both can be shortened. Tasks on this node have priority.
 pub(super) fn container<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a TaskView, ApiError> {
-    let wanted = text.strip_prefix('/').unwrap_or(text);
+    let wanted = text.trim_prefix('/');
     let is_created = |task: &&TaskView| task.report.state > TaskState::Preparing;
 
     let mut exact: Vec<&TaskView> = match task_with_id(views, wanted) {
@@ -226,6 +226,8 @@ fn ambiguous(kind: &str, text: &str, count: usize) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_engine::testing::views;
 
     use super::*;
@@ -260,6 +262,6 @@ mod tests {
         assert_eq!(found(&first, Some(&ids[2])).unwrap(), &ids[0]);
         assert_eq!(found("000", Some(&ids[2])).unwrap(), &ids[2]);
         assert!(found("000", None).unwrap_err().to_string().contains("3 matches"));
-        assert!(matches!(found("", None), Err(ApiError::NotFound(_))));
+        assert_matches!(found("", None), Err(ApiError::NotFound(_)));
     }
 }

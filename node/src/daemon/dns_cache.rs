@@ -132,7 +132,7 @@ impl LastNames {
     pub(super) fn sockets(&self) -> (Vec<OwnedFd>, Vec<OwnedFd>) {
         let local = |file: &OwnedFd| SockRef::from(file).local_addr().ok()?.as_socket();
         let is_dns = |file: &OwnedFd| local(file).is_some_and(|address| self.listening.contains(&address));
-        self.socket_holder.map(restart::held_sockets).unwrap_or_default().into_iter().partition(is_dns)
+        self.socket_holder.map_or_default(restart::held_sockets).into_iter().partition(is_dns)
     }
 
     /// Starts answering the host and its containers from the cached records, beginning with queued queries.

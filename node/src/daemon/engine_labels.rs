@@ -17,7 +17,7 @@ use super::UpArgs;
 const INTERVAL: Duration = Duration::from_secs(3);
 /// How long a device must be missing before the node withdraws it, which moves its tasks. A vendor's tool may delete
 /// or truncate a spec file before it writes the new one.
-const WITHDRAWAL_DELAY: Duration = Duration::from_secs(60);
+const WITHDRAWAL_DELAY: Duration = Duration::from_mins(1);
 
 type Labels = BTreeMap<String, String>;
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) async fn trim_regularly() {
     loop {

@@ -74,6 +74,6 @@ impl MemberDirectory for ViewsDirectory {
         }
 
         let keys = views.trust.unlock().and_then(|keys| views.encrypted.unwrap(keys, &self.own, &*self.vault));
-        keys.as_ref().map(UnlockKey::all).unwrap_or_default()
+        keys.as_ref().map_or_default(UnlockKey::all)
     }
 }

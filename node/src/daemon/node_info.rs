@@ -46,7 +46,7 @@ pub(super) fn about(
         stalled_disks: Default::default(),
         throttled: Box::new(move || throttle_source.throttled()),
         traffic: Box::new(move || traffic(&traffic_source)),
-        tunnels: Box::new(move || overlay.upgrade().map(|overlay| tunnels(&overlay)).unwrap_or_default()),
+        tunnels: Box::new(move || overlay.upgrade().map_or_default(|overlay| tunnels(&overlay))),
     })
 }
 

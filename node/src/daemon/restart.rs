@@ -112,7 +112,7 @@ fn start_holder(listens_at: &[SocketAddr]) -> io::Result<i32> {
 
 /// Duplicates the socket holder's sockets. Call this before opening the data directory, which makes it close them.
 pub(super) fn held_sockets(socket_holder: i32) -> Vec<OwnedFd> {
-    Process::open(socket_holder).map(|holder| holder.files("socket:")).unwrap_or_default()
+    Process::open(socket_holder).map_or_default(|holder| holder.files("socket:"))
 }
 
 /// Duplicates the socket holder's overlay interface. Call this before opening the data directory.

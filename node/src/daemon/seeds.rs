@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 /// The initial delay between attempts. It doubles up to [`RETRY_MAX`].
 const RETRY: Duration = Duration::from_secs(15);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const RETRY_MAX: Duration = Duration::from_mins(10);
 
 /// The seeds of a node, each as `HOST:PORT`.
 pub(super) struct Seeds {

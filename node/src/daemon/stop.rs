@@ -22,9 +22,9 @@ const ANNOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// How long the node waits for the exits of its tasks to appear in its report.
 const REPORT_MAX: Duration = Duration::from_secs(5);
 /// How long a node that leaves permanently waits for the next of its images to be copied. A signal ends the wait.
-const IMAGE_COPY_MAX: Duration = Duration::from_secs(120);
+const IMAGE_COPY_MAX: Duration = Duration::from_mins(2);
 /// The time that systemd allows in addition to the grace periods, for the proxy, volume plugins and slow disks.
-const CLEANUP_MAX: Duration = Duration::from_secs(180);
+const CLEANUP_MAX: Duration = Duration::from_mins(3);
 
 /// Stops a member's tasks and standalone containers, and leaves the cluster until the next start.
 pub(super) async fn shut_down(node: &ApiState, executor: &Arc<Executor>) {

@@ -41,7 +41,7 @@ pub(super) fn hide(args: &UpArgs) -> anyhow::Result<()> {
 
 /// Returns `true` if a command-line argument is the `--token` flag or its value.
 fn is_token_argument(word: &str, token: &str) -> bool {
-    word == "--token" || word.strip_prefix("--token=").unwrap_or(word) == token
+    word == "--token" || word.trim_prefix("--token=") == token
 }
 
 /// Reads the token from `--token-file`, if that flag is set.

@@ -171,7 +171,7 @@ fn deletion(entry: &Entry, attributes: &[u8]) -> Request {
     let tuple = find(attributes, CTA_TUPLE_ORIG).unwrap_or_default();
     let mut identity = nested(CTA_TUPLE_ORIG, &[tuple.to_vec()]);
     for kind in [CTA_ID, CTA_ZONE] {
-        identity.extend(find(attributes, kind).map(|value| attribute(kind, value)).unwrap_or_default());
+        identity.extend(find(attributes, kind).map_or_default(|value| attribute(kind, value)));
     }
     request(IPCTNL_MSG_CT_DELETE, Family::of(entry.request.source.ip()), identity)
 }

@@ -41,7 +41,7 @@ pub(super) fn run(arguments: &[&str], input: &str) -> Result<String, NftError> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(NftError::Refused(stderr.lines().take(2).collect::<Vec<_>>().join(" ")));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Starts a program from `PATH` or from `/usr/sbin`, which Debian leaves out of `PATH` after `su` and in cron jobs.

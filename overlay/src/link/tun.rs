@@ -152,12 +152,14 @@ fn enable_offloads(file: &File) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn rejects_invalid_interface_names() {
         for name in ["", "a-name-of-16-char", "a/b", "a b", "%d", "."] {
-            assert!(matches!(Tun::open(name), Err(TunError::Name { .. })), "{name:?}");
+            assert_matches!(Tun::open(name), Err(TunError::Name { .. }), "{name:?}");
         }
     }
 

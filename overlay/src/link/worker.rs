@@ -35,7 +35,7 @@ const DETACHED_AT_ONCE: usize = 64;
 const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The routes are read again after this time, in case notifications do not work.
-const ROUTES_GOOD_FOR: Duration = Duration::from_secs(60);
+const ROUTES_GOOD_FOR: Duration = Duration::from_mins(1);
 
 type Reply = oneshot::Sender<Result<(), LinkError>>;
 
@@ -353,7 +353,7 @@ mod tests {
     fn virtual_addresses_change_without_reading_the_routes() {
         with_worker(async |mut worker: Worker| {
             // This time lies in the future, so that the routes do not expire on a slow machine.
-            let marker = Instant::now() + Duration::from_secs(3_600);
+            let marker = Instant::now() + Duration::from_hours(1);
             worker.routes.as_mut().unwrap().1 = marker;
 
             for address in ["10.112.0.2", "10.112.0.1"] {

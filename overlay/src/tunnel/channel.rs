@@ -33,7 +33,7 @@ pub(crate) const SHARDS: usize = 4;
 /// The interval between calls to [`DataChannel::tick`].
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The maximum lifetime of a key.
-pub(crate) const EPOCH: Duration = Duration::from_secs(120);
+pub(crate) const EPOCH: Duration = Duration::from_mins(2);
 /// The largest packet that fits into one datagram on every path.
 const SAFE_PACKET_BYTES: usize = DATAGRAM_BYTES_MIN as usize - OVERHEAD;
 /// Both peers derive their keys from this label, so it must never change.

@@ -9,7 +9,7 @@ pub(crate) mod task;
 use std::time::{Duration, Instant};
 
 /// The timeout for [`wait_until`], long enough for a busy machine.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const DEADLINE: Duration = Duration::from_mins(1);
 
 /// Waits until `predicate` is true. On timeout, panics with a description of the condition.
 #[track_caller]

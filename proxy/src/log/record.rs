@@ -150,6 +150,6 @@ fn text(text: &str, bytes_max: usize) -> Cow<'_, str> {
 }
 
 fn header_text(value: Option<&HeaderValue>) -> Cow<'_, str> {
-    let bytes = value.map(HeaderValue::as_bytes).unwrap_or_default();
+    let bytes = value.map_or_default(HeaderValue::as_bytes);
     String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)])
 }

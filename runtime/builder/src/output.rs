@@ -77,7 +77,7 @@ async fn next_line(
         return Ok(None);
     }
 
-    let mut line = String::from_utf8_lossy(&bytes).into_owned();
+    let mut line = String::from_utf8_lossy_owned(bytes);
     for secret in &replacements.secrets {
         if line.contains(secret) {
             line = line.replace(secret, "***");

@@ -32,7 +32,7 @@ pub(super) enum Selector {
 /// Parses `ALL` or a capability name, in any letter case and with or without the prefix `CAP_`.
 pub(super) fn parse(name: &str) -> Option<Selector> {
     let upper = name.to_ascii_uppercase();
-    match upper.strip_prefix("CAP_").unwrap_or(&upper) {
+    match upper.trim_prefix("CAP_") {
         "ALL" => Some(Selector::All),
         bare => format!("CAP_{bare}").parse().ok().map(Selector::One),
     }

@@ -122,7 +122,7 @@ impl LogFile {
 
     /// Returns how many rotated files to keep on a nearly full disk, where a log grows only to the default size.
     fn rotated_files_without_growth(&self) -> u32 {
-        let existing = self.path.parent().map(stored::files).unwrap_or_default();
+        let existing = self.path.parent().map_or_default(stored::files);
         let oldest = existing.first().map_or(0, |file| file.number);
         let guaranteed = LogLimits::default().file_bytes_max / self.limits.file_bytes_max.max(1);
         oldest.max(u32::try_from(guaranteed).unwrap_or(FILES_MAX)).max(1)

@@ -29,7 +29,7 @@ pub(super) fn socket(spec: &ContainerSpec, pid: i32, socket: &Path) -> io::Resul
         MountSource::Volume { .. } | MountSource::Tmpfs { .. } => false,
     };
 
-    let mounted = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default()).into_owned();
+    let mounted = String::from_utf8_lossy_owned(fs::read(format!("/proc/{pid}/mountinfo")).unwrap_or_default());
     let mut replaced = 0;
     for mount in spec.mounts.iter().filter(|mount| !is_intact(&mounted, &mount.target, &socket)).filter(is_of_socket) {
         // The thread cannot return from the container's mount namespace, so each mount gets a new one.

@@ -249,7 +249,7 @@ impl Root {
         if !regular || file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).is_err() {
             return String::new();
         }
-        String::from_utf8_lossy(&bytes).into_owned()
+        String::from_utf8_lossy_owned(bytes)
     }
 
     /// Replaces a file with a new file. The old name is unlinked first, because it may be a symbolic link.

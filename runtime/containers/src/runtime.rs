@@ -43,7 +43,7 @@ pub use spawner::stop_spawner;
 const CONTAINERS: &str = "containers";
 
 /// Timeout for a shim to create a container or to reply to a request.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Time to wait for another daemon to release the state directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);

@@ -185,6 +185,8 @@ impl<W: Write> Write for HashingWriter<W> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
@@ -207,7 +209,7 @@ mod tests {
     fn invalid_digests_are_rejected() {
         let upper = EMPTY.to_uppercase().replace("SHA256", "sha256");
         for text in ["", "sha256", "sha256:", ":00", &EMPTY[7..], &EMPTY[..70], &format!("{EMPTY}0"), &upper] {
-            assert!(matches!(text.parse::<Digest>(), Err(DigestError::Form(_))), "{text}");
+            assert_matches!(text.parse::<Digest>(), Err(DigestError::Form(_)), "{text}");
         }
         assert_eq!("sha512:00".parse::<Digest>(), Err(DigestError::Algorithm("sha512".into())));
         assert!("sha256:é".repeat(500).parse::<Digest>().unwrap_err().to_string().len() < 1000);

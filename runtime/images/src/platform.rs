@@ -72,7 +72,7 @@ fn amd64_level() -> u8 {
 /// If a manifest has no artifact type, its index entry may use the media type of the configuration instead. Such an
 /// entry is an image. See `artifactType` under "Descriptor" in the OCI image specification.
 pub(super) fn is_image(descriptor: &OciDescriptor) -> bool {
-    let artifact_type = descriptor.artifact_type().as_ref().map(ToString::to_string).unwrap_or_default();
+    let artifact_type = descriptor.artifact_type().as_ref().map_or_default(ToString::to_string);
     annotation(descriptor, ANNOTATION_REFERENCE_TYPE).is_none()
         && (artifact_type.is_empty() || IMAGE_CONFIG_TYPES.contains(&artifact_type.as_str()))
 }
@@ -102,7 +102,7 @@ pub(super) fn host() -> String {
 /// Formats a descriptor's platform for a message. Returns `None` for artifacts and for images without a platform.
 pub(super) fn shown(descriptor: &OciDescriptor) -> Option<String> {
     let platform = descriptor.platform().as_ref().filter(|_| is_image(descriptor))?;
-    let variant = platform.variant().as_ref().map(|variant| format!("/{variant}")).unwrap_or_default();
+    let variant = platform.variant().as_ref().map_or_default(|variant| format!("/{variant}"));
     let name = format!("{}/{}{variant}", platform.os(), platform.architecture());
     // The name is untrusted, and clients print error messages with their line breaks.
     Some(name.chars().take(60).flat_map(char::escape_debug).collect())

@@ -195,7 +195,7 @@ fn check_domain(domain: &str) -> Result<(), ReferenceError> {
         }),
         None => host.split('.').all(is_domain_component),
     };
-    if valid { Ok(()) } else { Err(wrong()) }
+    valid.ok_or_else(wrong)
 }
 
 fn is_domain_component(component: &str) -> bool {
@@ -206,11 +206,11 @@ fn is_domain_component(component: &str) -> bool {
 }
 
 fn check_path(path: &str) -> Result<(), ReferenceError> {
-    let shown = path.strip_prefix(OFFICIAL_PREFIX).unwrap_or(path);
+    let shown = path.trim_prefix(OFFICIAL_PREFIX);
     if path.bytes().any(|byte| byte.is_ascii_uppercase()) {
         return Err(ReferenceError::Uppercase(shown.to_owned()));
     }
-    if path.split('/').all(is_path_component) { Ok(()) } else { Err(ReferenceError::Path(shown.to_owned())) }
+    path.split('/').all(is_path_component).ok_or_else(|| ReferenceError::Path(shown.to_owned()))
 }
 
 /// Returns `true` for runs of lower-case letters and digits that are joined by `.`, `_`, `__` or any number of `-`.

@@ -53,13 +53,13 @@ use session::Session;
 /// The number of an image's layers to download concurrently. Docker's default is three.
 const LAYERS_AT_ONCE: usize = 4;
 /// Timeout for a whole pull, so that a very slow registry cannot block a task forever.
-const PULL_TIMEOUT: Duration = Duration::from_secs(2 * 60 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_hours(2);
 /// Timeout for resolving a reference to a digest.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Time to wait for a mirror's response before trying the next endpoint.
 const MIRROR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for which an unreachable mirror is tried last.
-const MIRROR_PENALTY: Duration = Duration::from_secs(60);
+const MIRROR_PENALTY: Duration = Duration::from_mins(1);
 
 /// Settings for connecting to registries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

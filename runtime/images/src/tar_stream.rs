@@ -375,6 +375,8 @@ fn checksum(header: &Header) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const LIMITS: TarLimits =
@@ -464,31 +466,31 @@ mod tests {
             header.set_cksum();
             builder.append(&header, io::empty()).unwrap();
         });
-        assert!(matches!(walk(&huge), Err(TarError::Size { .. })));
+        assert_matches!(walk(&huge), Err(TarError::Size { .. }));
 
         let many = archive(|builder| {
             for _ in 0..11 {
                 file(builder, "x", b"");
             }
         });
-        assert!(matches!(walk(&many), Err(TarError::Entries { max: 10 })));
+        assert_matches!(walk(&many), Err(TarError::Entries { max: 10 }));
 
         let extension = archive(|builder| {
             builder.append_pax_extensions([("comment", &[b'c'; 5000][..])]).unwrap();
             file(builder, "x", b"");
         });
-        assert!(matches!(walk(&extension), Err(TarError::Extension { .. })));
+        assert_matches!(walk(&extension), Err(TarError::Extension { .. }));
 
         let path = archive(|builder| file(builder, &"p".repeat(301), b""));
-        assert!(matches!(walk(&path), Err(TarError::Path { .. })));
+        assert_matches!(walk(&path), Err(TarError::Path { .. }));
 
         let size = archive(|builder| {
             builder.append_pax_extensions([("size", &b"99999999999999"[..])]).unwrap();
             file(builder, "x", b"");
         });
-        assert!(matches!(walk(&size), Err(TarError::Size { .. })));
+        assert_matches!(walk(&size), Err(TarError::Size { .. }));
 
-        assert!(matches!(walk(b"hello"), Err(TarError::NotTar)));
-        assert!(matches!(walk(&[b'a'; 2000]), Err(TarError::NotTar)));
+        assert_matches!(walk(b"hello"), Err(TarError::NotTar));
+        assert_matches!(walk(&[b'a'; 2000]), Err(TarError::NotTar));
     }
 }

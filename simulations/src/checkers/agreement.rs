@@ -69,7 +69,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         } else {
             continue;
         };
-        let detail = world.nodes[*other].core().map(|first| describe_difference(first, core)).unwrap_or_default();
+        let detail = world.nodes[*other].core().map_or_default(|first| describe_difference(first, core));
         return Err(format!("nodes {other} and {index} {difference}{detail}"));
     }
 

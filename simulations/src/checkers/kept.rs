@@ -65,8 +65,8 @@ fn note_services(world: &World, must_stay: impl Fn(&Service) -> bool) -> Kept {
     let core = world.up().next().map(|(_, core)| core);
     Kept {
         slots: kept,
-        held_up_nodes: core.map(rebalancing::held_up_nodes).unwrap_or_default(),
-        rolling: core.map(rolling).unwrap_or_default(),
+        held_up_nodes: core.map_or_default(rebalancing::held_up_nodes),
+        rolling: core.map_or_default(rolling),
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
     let has_rollout_ended = !kept.rolling.is_subset(&rolling(core));
 
     for (slot, node) in kept.slots.iter().filter(|(_, node)| Some(**node) != gone) {
-        let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
+        let wanted = core.intent().nodes().get(node).map_or_default(|node| node.spec.availability);
         let Some(service) = core.intent().service(&slot.0).filter(|_| wanted != Availability::Drain) else { continue };
         let now = core.plan().assignments.get(slot);
         let is_rebalanced = |to: &NodeId| {

@@ -53,7 +53,7 @@ pub(super) fn held_up_nodes(core: &Cluster) -> BTreeSet<NodeId> {
 /// Returns a node's current assignments, for a later call of [`respects_parallelism`].
 pub(crate) fn assignments(world: &World, node: usize) -> Assignments {
     let core = exceptions::readable_core(&world.nodes[node]);
-    core.map(|core| core.plan().assignments.clone()).unwrap_or_default()
+    core.map_or_default(|core| core.plan().assignments.clone())
 }
 
 /// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined

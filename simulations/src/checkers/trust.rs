@@ -84,7 +84,7 @@ fn certificates(world: &World, core: &Cluster) -> Result<(), String> {
     }
 
     let has_ended = root.earlier.is_empty() || world.nodes.iter().any(|machine| !machine.is_up());
-    if has_ended { Ok(()) } else { Err("a root rotation has not finished".to_owned()) }
+    has_ended.ok_or_else(|| "a root rotation has not finished".to_owned())
 }
 
 fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> {

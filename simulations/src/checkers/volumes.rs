@@ -138,7 +138,7 @@ fn is_plain(spec: &ServiceSpec) -> bool {
 }
 
 fn accepts_tasks(core: &Cluster, node: &NodeId) -> bool {
-    let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
+    let wanted = core.intent().nodes().get(node).map_or_default(|node| node.spec.availability);
     core.membership().is_up(node) && wanted == Availability::Active
 }
 

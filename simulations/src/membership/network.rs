@@ -15,7 +15,7 @@ use super::{Figures, Output, Place, Protocol, Scenario};
 /// The minimum delay of a message on a LAN, and the maximum jitter on top of it.
 const DELAY_MICROS: (u64, u64) = (200, 1_800);
 /// A connection is closed after this idle time, as in the real transport.
-const CONNECTION_IDLE: Duration = Duration::from_secs(60);
+const CONNECTION_IDLE: Duration = Duration::from_mins(1);
 /// Time between a crashed node's return and the next crash.
 const RETURN: Duration = Duration::from_secs(20);
 /// How long a crashed node stays down after all nodes have detected the crash.

@@ -42,7 +42,7 @@ pub enum Rule {
 
 impl Rule {
     pub fn name(self) -> String {
-        clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
+        clap::ValueEnum::to_possible_value(&self).map_or_default(|value| value.get_name().to_owned())
     }
 
     pub(super) fn broken<T>(self, subject: &'static str, text: String) -> Result<T, Harm> {

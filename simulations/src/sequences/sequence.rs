@@ -176,7 +176,7 @@ impl FromStr for Step {
     type Err = SequenceError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let word = text.strip_suffix('+').unwrap_or(text);
+        let word = text.trim_suffix('+');
         let (name, numbers) = word.split_once(':').unwrap_or((word, ""));
         let kind = Kind::named(name)?;
 

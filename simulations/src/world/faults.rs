@@ -487,5 +487,5 @@ fn garbage(roll: u64) -> Vec<u8> {
 /// Returns the nodes that start only when a join storm lets them in.
 pub(crate) fn kept_out<'a>(steps: impl Iterator<Item = &'a Step>, nodes: usize) -> BTreeSet<usize> {
     let first = steps.filter_map(|step| if let Step::Storm { first } = step { Some((*first).max(1)) } else { None });
-    first.min().map_or(BTreeSet::new(), |first| (first..nodes).collect())
+    first.min().map_or_default(|first| (first..nodes).collect())
 }

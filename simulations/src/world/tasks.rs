@@ -54,7 +54,7 @@ impl World {
                 }
 
                 let service = self.nodes[node].core().and_then(|core| core.intent().service(&order.service));
-                let reserved = service.map(|service| service.spec.reserved).unwrap_or_default();
+                let reserved = service.map_or_default(|service| service.spec.reserved);
                 if self.nodes[node].containers.start(self.at_us, order, reserved) {
                     self.queue_at(delay, Event::Started { node, id });
                 }

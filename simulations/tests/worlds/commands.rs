@@ -16,7 +16,7 @@ fn simulator(arguments: &[&str]) -> Command {
 /// Runs a command, checks its exit status, and returns everything that it has printed.
 fn printed(command: &mut Command, status: i32) -> String {
     let Output { status: actual, stdout, stderr } = command.output().expect("the simulator starts");
-    let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    let text = String::from_utf8_lossy_owned([stdout, stderr].concat());
     assert_eq!(actual.code(), Some(status), "{text}");
     text
 }

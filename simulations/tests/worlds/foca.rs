@@ -185,7 +185,7 @@ fn detects_crashes_sooner_than_foca() {
 
 #[test]
 fn slow_nodes_are_not_declared_down() {
-    let scenario = Scenario { nodes: 40, seed: 4, slow: 2, idle: Duration::from_secs(300), ..Scenario::default() };
+    let scenario = Scenario { nodes: 40, seed: 4, slow: 2, idle: Duration::from_mins(5), ..Scenario::default() };
     let (ours, theirs) = compare("slow nodes", &scenario);
     assert!(ours.false_deaths <= theirs.false_deaths, "ours {}, foca {}", ours.false_deaths, theirs.false_deaths);
     assert_eq!(ours.false_deaths, 0);
@@ -194,7 +194,7 @@ fn slow_nodes_are_not_declared_down() {
 #[test]
 fn message_loss_causes_no_false_deaths() {
     let scenario =
-        Scenario { nodes: 40, seed: 5, loss_permille: 50, idle: Duration::from_secs(600), ..Scenario::default() };
+        Scenario { nodes: 40, seed: 5, loss_permille: 50, idle: Duration::from_mins(10), ..Scenario::default() };
     let (ours, theirs) = compare("5 % loss", &scenario);
     assert_eq!(ours.false_deaths, 0);
     assert!(ours.false_deaths <= theirs.false_deaths);
@@ -203,7 +203,7 @@ fn message_loss_causes_no_false_deaths() {
 /// Shows why Lifeguard is needed. Without it, timers as short as shoal's declare slow nodes down.
 #[test]
 fn short_timers_need_lifeguard() {
-    let scenario = Scenario { nodes: 40, seed: 6, slow: 2, idle: Duration::from_secs(300), ..Scenario::default() };
+    let scenario = Scenario { nodes: 40, seed: 6, slow: 2, idle: Duration::from_mins(5), ..Scenario::default() };
     let ours = run::<Ours>(&scenario);
     let theirs = run::<Theirs<true>>(&scenario);
     println!("slow nodes, short timers\n ours\n{ours}\n foca\n{theirs}");

@@ -1,5 +1,7 @@
 //! Checks the explorer itself: its search, its notation, and the list of known failures.
 
+use std::assert_matches;
+
 use shoal_simulations::sequences::{
     self, Failure, Family, Harm, Layout, Pattern, Rule, Search, Sequence, SequenceError,
 };
@@ -85,7 +87,7 @@ fn invalid_sequences_are_rejected() {
     ] {
         assert_eq!(text.parse::<Sequence>().expect_err(text), error);
     }
-    assert!(matches!("one-node explode".parse::<Sequence>(), Err(SequenceError::Step { .. })));
+    assert_matches!("one-node explode".parse::<Sequence>(), Err(SequenceError::Step { .. }));
 
     let error = sequences::replay(&sequence("one-node boot:0"), 1, false).expect_err("the machine is running");
     assert_eq!(error, SequenceError::DoesNotApply("boot:0".to_owned()));

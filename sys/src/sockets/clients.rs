@@ -147,6 +147,7 @@ fn age(info: &[u8], offset: usize) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::Write;
     use std::net::{TcpListener, TcpStream};
     use std::process::Command;
@@ -158,7 +159,7 @@ mod tests {
 
     /// Makes three clients give up, of which one has sent nothing, and answers a fourth client.
     fn observe_a_server() {
-        const PERIOD: Duration = Duration::from_secs(600);
+        const PERIOD: Duration = Duration::from_mins(10);
 
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let script = "ip link set lo up && ip address add 192.0.2.1/32 dev lo";
@@ -177,7 +178,7 @@ mod tests {
         while table.count_connections(TCP_CLOSE_WAIT, &[80], |_| Some(true)).unwrap() < 3 {
             assert!(started.elapsed() < Duration::from_secs(30));
         }
-        assert!(matches!(table.accept_queues().unwrap()[..], [AcceptQueue { port: 80, waiting: 3, backlog: 16.. }]));
+        assert_matches!(table.accept_queues().unwrap()[..], [AcceptQueue { port: 80, waiting: 3, backlog: 16.. }]);
         assert_eq!(table.abandoned_connections(&[80], PERIOD).unwrap(), 2);
         assert_eq!(table.abandoned_connections(&[81], PERIOD).unwrap(), 0);
         assert_eq!(table.answered_connections(&[80], PERIOD).unwrap(), 1);

@@ -120,7 +120,7 @@ fn containers_keep_the_overlay_for_their_whole_grace_period(hosts: &mut Hosts) -
     wait_for_file(&notes.join("container.started"))?;
 
     second.signal(Signal::SIGTERM)?;
-    ensure!(manager.extension()? > Duration::from_secs(3600));
+    ensure!(manager.extension()? > Duration::from_hours(1));
     wait_for_file(&notes.join("task.signalled"))?;
     wait_for_file(&notes.join("container.signalled"))?;
     for command in ["ps", "inspect worker"] {

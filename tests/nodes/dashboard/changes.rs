@@ -146,7 +146,7 @@ pub(crate) fn page_reconnects_after_a_restart(fixture: &mut Fixture) -> Result<(
 
     // During a restart, the socket holder must not keep browser connections open.
     let has_browser = || Ok::<_, anyhow::Error>(!office.cluster.hosts[0].shell(BROWSER_CONNECTIONS)?.is_empty());
-    until("the page is connected", || has_browser()?.then_some(()).ok_or(anyhow::anyhow!("no connection")))?;
+    until("the page is connected", || has_browser()?.ok_or(anyhow::anyhow!("no connection")))?;
     office.cluster.hosts[0].end()?;
     ensure!(office.cluster.hosts[0].shell(BROWSER_CONNECTIONS)?.is_empty(), "the page still looks connected");
     office.start_again(0)?;

@@ -168,7 +168,7 @@ pub(crate) fn logs_are_merged_live_and_searchable(fixture: &mut Fixture) -> Resu
     browser.shows("#log .line", "web.4 slot 4")?;
     let first = lines()?;
     ensure!(first.iter().all(|line| line.contains("web.4 slot 4")), "{first:?}");
-    until("a new line arrives", || (lines()?.len() > first.len()).then_some(()).ok_or(anyhow::anyhow!("no new line")))?;
+    until("a new line arrives", || (lines()?.len() > first.len()).ok_or(anyhow::anyhow!("no new line")))?;
 
     browser.fill("input[type=search]", "slot")?;
     for slot in 1..=6 {

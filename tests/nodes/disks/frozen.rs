@@ -46,7 +46,7 @@ fn is_written_to(share: &Path) -> Result<bool> {
 
 /// Calls every route of the API twice, and does not wait for the responses.
 fn call_every_route(host: &Host) -> Result<Vec<UnixStream>> {
-    let routes = ROUTES.lines().filter_map(|line| line.trim().strip_prefix('"')?.strip_suffix("\",")?.split_once(' '));
+    let routes = ROUTES.lines().filter_map(|line| line.trim().strip_circumfix('"', "\",")?.split_once(' '));
     let body = r#"{"Image": "box:1", "Name": "created"}"#;
 
     let mut connections = Vec::new();

@@ -101,7 +101,7 @@ fn requests() -> Result<Vec<Request>> {
     }
 
     let (for_readers, for_others) = API_ROUTES.split_once("const DEPLOY").context("the lists of routes have moved")?;
-    let quoted = |line: &str| Some(line.trim().strip_prefix('"')?.strip_suffix("\",")?.to_owned());
+    let quoted = |line: &str| Some(line.trim().strip_circumfix('"', "\",")?.to_owned());
     let mut routes: BTreeSet<String> = for_readers.lines().filter_map(quoted).collect();
     let reads = |route: &String| route.starts_with("GET ") || route.starts_with("ANY ");
     routes.extend(for_others.lines().filter_map(quoted).filter(reads));

@@ -74,7 +74,7 @@ impl Terminal {
         let output = self.wait_for(self.command(line, PATIENT_SECONDS, Stdio::piped(), Stdio::piped()))?;
         let error = String::from_utf8_lossy(&output.stderr);
         anyhow::ensure!(output.status.success(), "{}$ {line}: {}", self.node.name, error.trim());
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
     fn command(&self, line: &str, seconds: u32, stdout: Stdio, stderr: Stdio) -> process::Command {
@@ -101,5 +101,5 @@ fn read_from_start(file: &mut File) -> Result<String> {
     let mut bytes = Vec::new();
     file.rewind()?;
     file.read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }

@@ -23,7 +23,7 @@ pub(super) type Step = fn(&mut World) -> Result<()>;
 pub(super) const FIRST: usize = 0;
 
 /// The longest wait that the manual allows is 35 s. The rest is for a busy machine.
-pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(60);
+pub(super) const RECOVERY_TIME: Duration = Duration::from_mins(1);
 
 pub(super) struct World {
     pub(super) registry: Option<Registry>,

@@ -314,7 +314,7 @@ impl Host {
     pub(crate) fn die(&mut self) {
         let processes = || {
             let listed = Command::new("ip").args(["netns", "pids", &self.node.namespace]).output();
-            let listed = listed.map(|output| text(&output)).unwrap_or_default();
+            let listed = listed.map_or_default(|output| text(&output));
             listed.lines().filter_map(|line| line.parse().ok()).collect::<Vec<i32>>()
         };
 
@@ -372,7 +372,7 @@ impl Host {
 
         let output = command.output()?;
         ensure!(output.status.success(), "shoal {line}: {}", text(&output));
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
     /// Sends a GET request to the node's API and returns the response body.

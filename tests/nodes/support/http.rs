@@ -11,7 +11,7 @@ use serde_json::Value;
 /// Sends one request, and returns the status and the JSON body. A body that is not JSON is returned as null.
 pub(crate) fn call(socket: &Path, method: &str, path: &str, body: &[u8]) -> Result<(u16, Value)> {
     let mut stream = UnixStream::connect(socket)?;
-    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    stream.set_read_timeout(Some(Duration::from_mins(1)))?;
     let head = format!(
         "{method} {path} HTTP/1.1\r\nHost: shoal\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
         body.len()

@@ -71,7 +71,7 @@ impl Office {
         let socket = self.cluster.hosts[host].node.socket();
         let output = Command::new(PROGRAM).arg("--socket").arg(socket).args(arguments).stdin(Stdio::null()).output()?;
         ensure!(output.status.success(), "shoal {arguments:?}: {}", text(&output));
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
     /// Creates a service without waiting for it. `script` replaces the image's command.

@@ -167,7 +167,7 @@ fn run_in_process(name: String) -> Result<Finished> {
 
     let started = Instant::now();
     let has_passed = command.status()?.success();
-    let output = String::from_utf8_lossy(&fs::read(log.path())?).into_owned();
+    let output = String::from_utf8_lossy_owned(fs::read(log.path())?);
     print!("{output}");
     Ok(Finished { name, has_passed, output, duration: started.elapsed() })
 }

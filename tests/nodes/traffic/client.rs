@@ -276,7 +276,7 @@ impl Record<'_> {
         let rest = answer.len() + 1..;
         let is_intact = self.attempt.kind == Kind::Datagram(response.len())
             && response.get(rest.clone()) == payload(self.number, response.len()).get(rest);
-        if is_intact { Ok(()) } else { Err(End::Corrupt(format!("a datagram of {} bytes", response.len()))) }
+        is_intact.ok_or_else(|| End::Corrupt(format!("a datagram of {} bytes", response.len())))
     }
 
     fn end(mut self, outcome: Result<(), End>) {

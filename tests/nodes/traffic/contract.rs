@@ -398,5 +398,5 @@ impl Evidence<'_> {
 }
 
 fn require(condition: bool, expected: &'static str) -> Result<(), &'static str> {
-    if condition { Ok(()) } else { Err(expected) }
+    condition.ok_or(expected)
 }

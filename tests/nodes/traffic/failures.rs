@@ -78,7 +78,7 @@ impl Failures<'_> {
     }
 
     fn attempt(&self, attempt: &Attempt) -> String {
-        let address = attempt.address.map(|address| format!(" to {address}")).unwrap_or_default();
+        let address = attempt.address.map_or_default(|address| format!(" to {address}"));
         let answer = attempt.answer.as_ref().map_or("no answer".to_owned(), |(time, answer)| {
             let state = if answer.is_stopping { ", stopping" } else { "" };
             let task = format!("task {} (version {}, port {}{state})", answer.task, answer.version, answer.port);

@@ -113,10 +113,10 @@ fn schedule_row(schedule: &ShownSchedule, shortens: bool) -> [String; 11] {
         .to_owned(),
         success.map_or_else(|| "never".to_owned(), |success| ago(Some(&rfc3339(success.started_ms)))),
         schedule.verified_ms.map_or_else(|| "never".to_owned(), |time_ms| ago(Some(&rfc3339(time_ms)))),
-        success.map(|success| size(success.bytes)).unwrap_or_default(),
-        paused.map(|success| format!("{:?}", Duration::from_millis(success.paused_ms))).unwrap_or_default(),
+        success.map_or_default(|success| size(success.bytes)),
+        paused.map_or_default(|success| format!("{:?}", Duration::from_millis(success.paused_ms))),
         retention(schedule.keep),
-        schedule.trouble().map(|error| if shortens { short_error(&error) } else { error }).unwrap_or_default(),
+        schedule.trouble().map_or_default(|error| if shortens { short_error(&error) } else { error }),
     ]
 }
 

@@ -118,8 +118,8 @@ pub(super) async fn dns(command: DnsCommand, client: &Client, output: &mut Outpu
 
 fn dns_row(zone: ZoneSpec) -> Option<[String; 5]> {
     let ZoneMethodSpec::Dns(dns) = zone.method else { return None };
-    let timeout = dns.propagation_timeout_ms.map(|ms| format!("{}s", ms / 1_000)).unwrap_or_default();
-    let resolver = dns.resolver.map(|address| address.to_string()).unwrap_or_default();
+    let timeout = dns.propagation_timeout_ms.map_or_default(|ms| format!("{}s", ms / 1_000));
+    let resolver = dns.resolver.map_or_default(|address| address.to_string());
     Some([zone.name, dns.provider, dns.secret, timeout, resolver])
 }
 

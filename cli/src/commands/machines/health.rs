@@ -17,8 +17,8 @@ use crate::remote::target::Target;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest wait for a cluster that is unhealthy although this command has not touched it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = Duration::from_mins(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Copy, Debug)]
 struct Tasks {

@@ -17,7 +17,7 @@ use crate::commands::volume::relocate::{Relocation, describe};
 /// How often the node is polled.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the next image. The images are not lost by a reboot, so the drain succeeds without them.
-const IMAGE_WAIT_MAX: Duration = Duration::from_secs(120);
+const IMAGE_WAIT_MAX: Duration = Duration::from_mins(2);
 /// The maximum number of tasks that a progress line names.
 const NAMED_MAX: usize = 5;
 

@@ -246,7 +246,7 @@ fn task_row(task: &Task, name: String, names: &Names) -> [String; 8] {
 
 /// Returns Docker's name for a task state, as it appears in JSON.
 fn word(state: Option<TaskState>) -> String {
-    state.map(|state| state.to_string()).unwrap_or_default()
+    state.map_or_default(|state| state.to_string())
 }
 
 #[cfg(test)]

@@ -324,7 +324,7 @@ fn constraint(text: &str) -> String {
 
 /// Parses `spread=LABEL`. Any other text is passed on unchanged, so that the node reports what is wrong with it.
 fn preference(text: &str) -> TaskSpecPlacementPreferences {
-    let label = text.strip_prefix("spread=").unwrap_or(text).to_owned();
+    let label = text.trim_prefix("spread=").to_owned();
     TaskSpecPlacementPreferences { spread: Some(TaskSpecPlacementSpread { spread_descriptor: Some(label) }) }
 }
 

@@ -87,7 +87,7 @@ impl PortRange {
 pub(super) fn summary<'a>(ports: impl Iterator<Item = &'a EndpointPortConfig>) -> String {
     let mut ranges: Vec<PortRange> = Vec::new();
     for port in ports {
-        let protocol = port.protocol.map(|protocol| protocol.to_string()).unwrap_or_default();
+        let protocol = port.protocol.map_or_default(|protocol| protocol.to_string());
         let published = port.published_port.unwrap_or_default();
         let target = port.target_port.unwrap_or_default();
         let address = ports::loopback(port);

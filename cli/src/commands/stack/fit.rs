@@ -13,7 +13,7 @@ pub(super) fn warning(spec: &ServiceSpec, nodes: &[Node]) -> Option<String> {
     let texts = task.placement.as_ref().and_then(|placement| placement.constraints.as_deref()).unwrap_or_default();
     let constraints: Vec<Constraint> = texts.iter().filter_map(|text| Constraint::parse(text).ok()).collect();
     let reservations = task.resources.as_ref().and_then(|resources| resources.reservations.as_ref());
-    let reserved = reservations.map(|reserved| amounts(reserved.nano_cpus, reserved.memory_bytes)).unwrap_or_default();
+    let reserved = reservations.map_or_default(|reserved| amounts(reserved.nano_cpus, reserved.memory_bytes));
 
     let mut eligible = nodes.iter().filter(|node| constraints.iter().all(|one| meets(node, one))).peekable();
     let reason = if eligible.peek().is_none() {

@@ -56,7 +56,7 @@ pub(super) fn deploy(
         let one_shot = stack.is_awaited(spec.name.as_deref().unwrap_or_default(), Condition::Completed);
         let mut spec = spec.clone();
         let current = spec.name.as_deref().and_then(|name| existing.service(name)?.spec.as_ref());
-        let kept = current.map(|current| stack.docker_readings.keep_deployed(&mut spec, current)).unwrap_or_default();
+        let kept = current.map_or_default(|current| stack.docker_readings.keep_deployed(&mut spec, current));
 
         match service(spec, name, existing, &edited, one_shot) {
             Ok(step) => steps.push(with_order(with_kept_values(step, kept), stack)),
@@ -345,7 +345,7 @@ fn service(
     }
 
     let id = found.id.clone().unwrap_or_else(|| name.clone());
-    let progress = Progress::of(found, existing.tasks.get(&id).map(Vec::as_slice).unwrap_or_default());
+    let progress = Progress::of(found, existing.tasks.get(&id).map_or_default(Vec::as_slice));
 
     // A one-shot service is expected to exit, so its exit is neither a failed update nor a reason to run it again.
     let has_done_its_work = one_shot && progress.has_completed;

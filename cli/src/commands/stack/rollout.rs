@@ -125,10 +125,10 @@ impl<'a> Rollout<'a> {
     /// Deploys each service whose dependencies have met their conditions.
     async fn advance(&mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<Advance> {
         let stack = self.stack;
-        let observed = |name: &str| self.watches.get(name).map(Watch::observed).unwrap_or_default();
+        let observed = |name: &str| self.watches.get(name).map_or_default(Watch::observed);
         let mut decisions = Vec::new();
         for watch in self.watches.values().filter(|watch| watch.step.is_some()) {
-            let dependencies = stack.dependencies.get(&watch.name).map(Vec::as_slice).unwrap_or_default();
+            let dependencies = stack.dependencies.get(&watch.name).map_or_default(Vec::as_slice);
             decisions.push((watch.name.clone(), readiness(dependencies, observed)));
         }
         if decisions.iter().any(|(_, decision)| matches!(decision, Readiness::Blocked(_))) {
@@ -169,7 +169,7 @@ impl<'a> Rollout<'a> {
         let has_waiting = self.watches.values().any(|watch| watch.step.is_some());
         for watch in self.watches.values_mut() {
             let Some(id) = &watch.id else { continue };
-            let own = tasks.get(id).map(Vec::as_slice).unwrap_or_default();
+            let own = tasks.get(id).map_or_default(Vec::as_slice);
             if let Some(service) = services.get(id) {
                 watch.canary.observe(service, self.client, output).await?;
             }

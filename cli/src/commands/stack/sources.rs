@@ -53,7 +53,7 @@ impl SourceArgs {
         }
 
         let paths = sources.files.iter().chain(&sources.env_file);
-        let names: Vec<_> = paths.map(|path| path.strip_prefix(&here).unwrap_or(path).display().to_string()).collect();
+        let names: Vec<_> = paths.map(|path| path.trim_prefix(&here).display().to_string()).collect();
         Output::new().note(&format!("Reading {}", names.join(", ")));
         Ok(sources)
     }

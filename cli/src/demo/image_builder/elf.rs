@@ -230,6 +230,8 @@ fn text(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -245,18 +247,18 @@ mod tests {
     fn invalid_executables_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
-        assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Read { .. })));
+        assert_matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Read { .. }));
 
         let real = std::fs::read("/bin/true").unwrap();
         for bytes in [&b""[..], b"#!/bin/sh\n", &real[..40], &real[..100]] {
             std::fs::write(&path, bytes).unwrap();
-            assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Elf { .. })));
+            assert_matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Elf { .. }));
         }
 
         let mut foreign = real.clone();
         foreign[18] = 3;
         std::fs::write(&path, foreign).unwrap();
-        assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Machine { machine: 3, .. })));
+        assert_matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Machine { machine: 3, .. }));
     }
 
     /// Flips each byte of the headers in turn. Errors are allowed, but panics are not.

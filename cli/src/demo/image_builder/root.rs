@@ -43,7 +43,7 @@ impl Root {
         nodes.insert("etc/group".into(), Node::Text(GROUP));
 
         for (image, host) in files {
-            let path = image.strip_prefix("/").unwrap_or(image);
+            let path = image.trim_prefix("/");
             let parents: BTreeSet<&Path> = path.ancestors().skip(1).filter(|path| *path != Path::new("")).collect();
             for parent in parents {
                 nodes.entry(parent.to_owned()).or_insert(Node::Directory(0o755));

@@ -1,5 +1,6 @@
 //! Tests that build images from the programs on this machine.
 
+use std::assert_matches;
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt, path::Path, process::Command};
 
 use shoal_images::ImageStore;
@@ -98,9 +99,9 @@ fn invalid_input_returns_specific_errors() {
             .unwrap_err()
     };
     for name in ["", "hello", "/", "/bin/", "/../bin/x", "/bin/../x", "/a//b", "/a\0b"] {
-        assert!(matches!(build("/bin/true", name, "x"), BuildError::Name(_)), "{name}");
+        assert_matches!(build("/bin/true", name, "x"), BuildError::Name(_), "{name}");
     }
-    assert!(matches!(build("/bin/true", "/x", "Not A Name"), BuildError::Reference(_)));
-    assert!(matches!(build("/no/such/file", "/x", "x"), BuildError::Read { .. }));
-    assert!(matches!(build("/etc/passwd", "/x", "x"), BuildError::Elf { .. }));
+    assert_matches!(build("/bin/true", "/x", "Not A Name"), BuildError::Reference(_));
+    assert_matches!(build("/no/such/file", "/x", "x"), BuildError::Read { .. });
+    assert_matches!(build("/etc/passwd", "/x", "x"), BuildError::Elf { .. });
 }

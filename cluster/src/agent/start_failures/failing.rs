@@ -13,10 +13,10 @@ use crate::reports::start_failures::{Cause, StartFailure};
 
 /// How long a node is avoided at first. The time doubles with each retry that fails, up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(30);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const RETRY_MAX: Duration = Duration::from_mins(10);
 
 /// How long a node is avoided if a retry could stop a task that runs elsewhere before it has a successor.
-const RETRY_DISRUPTIVE: Duration = Duration::from_secs(3_600);
+const RETRY_DISRUPTIVE: Duration = Duration::from_hours(1);
 
 /// A revision whose last task on this node failed before its process started.
 #[derive(Clone, Debug, Default)]

@@ -48,7 +48,7 @@ pub(super) fn check_passwords(secret: &Data, plain: &Plain) -> Result<(), HttpsE
 
 /// Rejects new options that are invalid.
 fn check_options(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
-    let before = current.map(|service| service.spec.https_options()).unwrap_or_default();
+    let before = current.map_or_default(|service| service.spec.https_options());
     let options = spec.https_options();
     if let Some(error) = options.errors.iter().find(|error| !before.errors.contains(error)) {
         return Err(HttpsError::from(error.clone()).into());

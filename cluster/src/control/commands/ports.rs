@@ -22,7 +22,7 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
     }
 
     let claims = ports(&ctx.intent);
-    let before = current.map(|current| ctx.intent.in_force(current).into_owned().endpoint).unwrap_or_default();
+    let before = current.map_or_default(|current| ctx.intent.in_force(current).into_owned().endpoint);
     let other_holder = |outside: &Outside| {
         let mut holders = holders(claims.get(outside)?);
         holders.find(|holder| current.is_none_or(|current| current.id != holder.service))

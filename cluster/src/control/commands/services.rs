@@ -78,7 +78,7 @@ pub(super) fn update(
     read_index: u64,
     mut spec: ServiceSpec,
 ) -> Result<Receipt, CommandError> {
-    let kept = ctx.intent.service(id).map(|current| contents_in_force(ctx, current)).unwrap_or_default();
+    let kept = ctx.intent.service(id).map_or_default(|current| contents_in_force(ctx, current));
     ctx.intent.encrypted().pin(&mut spec, &kept);
     replace(ctx, id, read_index, spec)
 }

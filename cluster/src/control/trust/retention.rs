@@ -18,7 +18,7 @@ use crate::plan;
 
 /// How long a version must be unused while all managers are up. A service that another manager has written during a
 /// partition arrives within this time.
-pub(crate) const GRACE: Duration = Duration::from_secs(600);
+pub(crate) const GRACE: Duration = Duration::from_mins(10);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Retention {

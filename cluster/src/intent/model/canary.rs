@@ -196,7 +196,7 @@ impl Intent {
             return None;
         }
 
-        let phase = self.ruling(service).map(|(ruling, _)| ruling.canary).unwrap_or_default();
+        let phase = self.ruling(service).map_or_default(|(ruling, _)| ruling.canary);
         Some(Canary { policy, phase })
     }
 

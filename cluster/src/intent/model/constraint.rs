@@ -234,7 +234,7 @@ mod tests {
             ("node.id==0abc", "node.id==0abc"),
         ] {
             let parsed = Constraint::parse(text);
-            assert_eq!(parsed.map(|constraint| constraint.to_string()).unwrap_or_default(), shown, "{text}");
+            assert_eq!(parsed.map_or_default(|constraint| constraint.to_string()), shown, "{text}");
         }
     }
 

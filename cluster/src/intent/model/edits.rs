@@ -171,7 +171,7 @@ impl Intent {
         }
 
         let settings = before.map_or([Setting::IDENTITY].into(), |before| differences(before, record));
-        let earlier = merge::<T>(versions).map(|merged| merged.changes).unwrap_or_default();
+        let earlier = merge::<T>(versions).map_or_default(|merged| merged.changes);
         let changes = earlier.with(self.next_dot(), wall_ms, settings);
 
         let value = extension::encode_with(record, CHANGES_FIELD, (CHANGES_SINCE, wire::encode(&changes)));

@@ -120,7 +120,7 @@ impl Intent {
         let node = self.actor.node;
         let existing =
             self.served.completions(service).find(|record| record.node == node && record.revision == revision);
-        let mut slots = existing.map(|record| record.slots.clone()).unwrap_or_default();
+        let mut slots = existing.map_or_default(|record| record.slots.clone());
         slots.insert(slot);
 
         let value = extension::encode(&Completions { service: *service, node, revision, slots });

@@ -1,5 +1,7 @@
 //! Tests shared host-mode ports, generic resources, shared devices, long port ranges and the host network.
 
+use std::assert_matches;
+
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::placement::Obstacles;
 
@@ -160,7 +162,7 @@ fn update_keeps_the_old_resources_until_it_ends() {
     let mut spec = with_gpus("old", 1, 3);
     spec.update.monitor_ms = 30_000;
     let old = create(&mut world, 0, spec).unwrap();
-    world.run(Duration::from_secs(60));
+    world.run(Duration::from_mins(1));
 
     update(&mut world, 0, old, |spec| spec.task.container.generic_resources.clear()).unwrap();
     world.run_until("the old task has stopped", |world| !has_gpus(world));
@@ -228,7 +230,7 @@ fn set_gpus(world: &mut World, id: ServiceId, count: u64) -> Result<(), CommandE
 }
 
 fn assert_displaces<T: std::fmt::Debug>(result: &Result<T, CommandError>, name: &str) {
-    assert!(matches!(result, Err(CommandError::TakesRoom { displaced, .. }) if displaced == name), "{result:?}");
+    assert_matches!(result, Err(CommandError::TakesRoom { displaced, .. }) if displaced == name);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests which service holds an HTTPS route.
 
+use std::assert_matches;
+
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::plan::https::HttpsError;
 
@@ -32,7 +34,7 @@ fn earlier_claim_wins_and_both_services_stay_updatable() {
     assert_eq!([0, 1, 2].map(|node| holders(&mut world, node)), [[first]; 3]);
 
     let refused = create(&mut world, 0, routed("third", "A.test/:82")).unwrap_err();
-    assert!(matches!(refused, CommandError::Https(HttpsError::RouteTaken { .. })), "{refused}");
+    assert_matches!(refused, CommandError::Https(HttpsError::RouteTaken { .. }));
 
     update(&mut world, 0, first, |spec| spec.labels.clear()).unwrap();
     assert_eq!(holders(&mut world, 0), [second]);

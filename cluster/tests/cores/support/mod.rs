@@ -358,7 +358,7 @@ impl World {
     pub fn run_until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
-            assert!(self.now.since(start) < Duration::from_secs(60), "timed out after a minute waiting until {what}");
+            assert!(self.now.since(start) < Duration::from_mins(1), "timed out after a minute waiting until {what}");
             let end = self.now + Duration::from_millis(20);
             while self.step(end) {}
             self.now = end;

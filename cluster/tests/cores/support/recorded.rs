@@ -22,7 +22,7 @@ use super::{World, node_id};
 pub const WORKER: usize = 3;
 
 /// The time for which all daemons were stopped.
-const DOWNTIME: Duration = Duration::from_secs(60);
+const DOWNTIME: Duration = Duration::from_mins(1);
 
 impl World {
     /// Returns a recorded cluster after a full stop. Its containers run, but no daemon does.

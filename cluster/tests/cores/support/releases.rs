@@ -8,7 +8,7 @@ use shoal_cluster::{Command, Input, TaskEvent, TaskOrder};
 
 use super::World;
 
-pub const MINUTE: Duration = Duration::from_secs(60);
+pub const MINUTE: Duration = Duration::from_mins(1);
 
 pub fn set_release(spec: &mut ServiceSpec, release: u8) {
     spec.task.env = vec![release.to_string()];

@@ -29,7 +29,7 @@ pub fn real_time_signal(name: &str) -> Option<i32> {
     const RTMAX: i32 = 64;
 
     let upper = name.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let name = upper.trim_prefix("SIG");
     let from = |prefix: &str, base: i32| match name.strip_prefix(prefix)? {
         "" => Some(base),
         offset if offset.starts_with(['+', '-']) => base.checked_add(offset.parse().ok()?),

@@ -175,7 +175,7 @@ impl Watcher {
     /// Reports volumes that have data on this node but are placed on a removed node. This happens when a machine
     /// rejoins the cluster as a new node.
     fn orphaned_volumes(&self, views: &Views) -> Vec<String> {
-        let own = views.member(&self.own).map(|member| member.meta.name.to_string()).unwrap_or_default();
+        let own = views.member(&self.own).map_or_default(|member| member.meta.name.to_string());
 
         let mut warnings = Vec::new();
         for (name, holder) in &views.volumes {

@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// A disk that is merely busy, for example with a backup, completes a write sooner than this.
 const STALLED_AFTER: Duration = Duration::from_secs(20);
 /// A node whose disk hangs for longer stops answering, so that its tasks move to nodes that work.
-pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
+pub(super) const STALL_MAX: Duration = Duration::from_mins(2);
 /// A stall has ended when no message has arrived for this long.
 const MESSAGE_LIFETIME: Duration = Duration::from_secs(12);
 
@@ -112,6 +112,8 @@ fn probe(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_cluster::gossip::message::Message;
 
     use super::*;
@@ -144,6 +146,6 @@ mod tests {
 
     #[test]
     fn core_ignores_the_message() {
-        assert!(matches!(Message::decode(&MESSAGE), Ok(None)));
+        assert_matches!(Message::decode(&MESSAGE), Ok(None));
     }
 }

@@ -147,13 +147,13 @@ mod tests {
         for seconds in [3_600, 0, 3_600] {
             throttle.postpone(Instant::now() + Duration::from_secs(seconds));
         }
-        assert!(timeout(Duration::from_secs(60), throttle.due()).await.is_ok());
+        assert!(timeout(Duration::from_mins(1), throttle.due()).await.is_ok());
     }
 
     #[tokio::test]
     async fn refresh_ends_the_pause() {
         let mut throttle = ViewThrottle::default();
-        let now = Instant::now() + Duration::from_secs(3_600);
+        let now = Instant::now() + Duration::from_hours(1);
         let view_refresh = throttle.view_refresh();
         assert_eq!(view_refresh.catch_up().now_or_never(), Some(()));
 

@@ -31,7 +31,7 @@ const SIZE_DIVISOR: u64 = 8;
 const CONTAINER_GROUPS: u8 = 64;
 /// A new file is started after this size or this time.
 const FILE_BYTES_MAX: usize = 256 << 10;
-const FILE_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const FILE_TIME_MAX: Duration = Duration::from_hours(24);
 /// The space that even a small file occupies.
 const BLOCK_BYTES: u64 = 4_096;
 

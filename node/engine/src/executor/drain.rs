@@ -20,7 +20,7 @@ use super::Executor;
 /// The service label that limits the wait.
 const LABEL: &str = "shoal.https.drain";
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
-pub(super) const LIMIT_MAX: Duration = Duration::from_secs(5 * 60);
+pub(super) const LIMIT_MAX: Duration = Duration::from_mins(5);
 /// The limit for the last task of a service. It is short because new requests wait for the replacement.
 pub(super) const LAST_TASK_LIMIT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,7 +39,7 @@ pub fn of_service(spec: &ServiceSpec) -> Result<Duration, String> {
 /// Returns the longest wait for a task. A fenced task must stop before another node replaces it, so it never waits.
 pub fn of_task(views: &Views, task: &TaskView) -> Duration {
     let service = service_of(views, task).filter(|service| !service.https_ms.is_empty() && !service.spec.is_fenced());
-    service.map_or(Duration::ZERO, |service| of_service(&service.spec).unwrap_or(DEFAULT_LIMIT))
+    service.map_or_default(|service| of_service(&service.spec).unwrap_or(DEFAULT_LIMIT))
 }
 
 /// Waits until no proxy has a connection to a task, for at most `limit` or the limit of its service.
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(of_task(&views, &views.tasks[0]), DEFAULT_LIMIT);
 
         views.services[0].spec.labels.insert(LABEL.to_owned(), "2m".to_owned());
-        assert_eq!(of_task(&views, &views.tasks[0]), Duration::from_secs(120));
+        assert_eq!(of_task(&views, &views.tasks[0]), Duration::from_mins(2));
 
         views.services[0].spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
         assert_eq!(of_task(&views, &views.tasks[0]), Duration::ZERO);

@@ -134,7 +134,7 @@ fn exposed_ports(executor: &Executor, order: &TaskOrder) -> BTreeSet<u16> {
     let Some(settings) = spec.and_then(|spec| settings::stored(&spec)) else { return BTreeSet::new() };
 
     let exposed = settings.config.exposed_ports.keys();
-    exposed.filter_map(|port| port.strip_suffix("/tcp").unwrap_or(port).parse().ok()).collect()
+    exposed.filter_map(|port| port.trim_suffix("/tcp").parse().ok()).collect()
 }
 
 fn is_local_server(socket: &BoundSocket) -> bool {

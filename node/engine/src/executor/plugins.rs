@@ -19,7 +19,7 @@ const UNMOUNT_WAIT: Duration = Duration::from_secs(15);
 /// The time between two checks of a running task's mounts.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a plugin's task waits for the tasks that use it, in addition to their stop grace period.
-const USERS_WAIT: Duration = Duration::from_secs(60);
+const USERS_WAIT: Duration = Duration::from_mins(1);
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Mounts a task's plugin volumes, and points the container's mounts at them.

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The delay before the second attempt. It doubles after each further attempt.
 const DELAY_MIN: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_secs(60);
+const DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// Calls `attempt` until it succeeds or the container no longer exists. `action` is a verb for log messages.
 ///

@@ -170,7 +170,7 @@ fn resolve_host_gateway(hosts: &mut [(IpAddr, String)], node: Addresses) {
 ///
 /// The search list starts with the cluster's zone, followed by the service's search domains or else the host's.
 fn resolv_conf(server: Addresses, service_dns: &Dns) -> String {
-    let server = server.iter().next().map_or_else(String::new, |address| format!("nameserver {address}\n"));
+    let server = server.iter().next().map_or_default(|address| format!("nameserver {address}\n"));
     let domains =
         if service_dns.search.is_empty() { shoal_sys::host::search_domains() } else { service_dns.search.clone() };
     let search = [&[ZONE.to_owned()][..], &domains].concat().join(" ");

@@ -13,7 +13,7 @@ use shoal_cluster::{TaskId, Views};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-const DELAY_MAX: Duration = Duration::from_secs(5 * 60);
+const DELAY_MAX: Duration = Duration::from_mins(5);
 /// The time that all nodes get to remove a task from their load balancers.
 const PROPAGATION: Duration = Duration::from_secs(1);
 
@@ -49,7 +49,7 @@ pub fn of_task(views: &Views, task: &TaskView) -> Duration {
 pub(super) fn of_last_task(views: &Views, id: &TaskId) -> Duration {
     let service = views.task(id).and_then(|task| views.service(&task.report.service));
     let spec = service.map(|service| &service.spec).filter(|spec| !spec.is_fenced() && !spec.mode.is_job());
-    spec.map_or(Duration::ZERO, |spec| of_service(spec).unwrap_or(DRAIN).min(PROPAGATION))
+    spec.map_or_default(|spec| of_service(spec).unwrap_or(DRAIN).min(PROPAGATION))
 }
 
 /// Waits for a task's stop delay. A change of the label also applies to a task that is already waiting.

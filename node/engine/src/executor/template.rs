@@ -94,7 +94,7 @@ impl<'a> Values<'a> {
     }
 
     fn fields(&self) -> serde_json::Value {
-        let labels = self.context.service.map(|service| service.spec.labels.clone()).unwrap_or_default();
+        let labels = self.context.service.map_or_default(|service| service.spec.labels.clone());
         fields_from(|field| self.of(field), &labels)
     }
 
@@ -325,7 +325,7 @@ pub fn parse(text: &str) -> Result<Vec<Piece<'_>>, PlaceholderError> {
 fn field(inside: &str) -> Option<TemplateField<'_>> {
     let inside = inside.trim();
     if let Some(label) = inside.strip_prefix("index .Service.Labels ") {
-        let label = label.trim().strip_prefix('"')?.strip_suffix('"')?;
+        let label = label.trim().strip_circumfix('"', '"')?;
         return (!label.contains(['"', '\\'])).then_some(TemplateField::ServiceLabel(label));
     }
 
@@ -349,6 +349,8 @@ fn field(inside: &str) -> Option<TemplateField<'_>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_cluster::address::Addresses;
     use shoal_cluster::intent::model::history::{Ended, Kept};
     use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
@@ -389,7 +391,7 @@ mod tests {
         assert!(many.unwrap_err().contains("in total"));
 
         let repeated = replace(&"{{.Service.Labels.a}}".repeat(20), |_| "x".repeat(10_000));
-        assert!(matches!(repeated, Err(PlaceholderError::TooLong)));
+        assert_matches!(repeated, Err(PlaceholderError::TooLong));
     }
 
     #[test]

@@ -37,7 +37,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two updates of the proxy, which limits the work when many tasks change.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long the proxy of the previous binary keeps serving its WebSockets and downloads.
-const REPLACED_LIMIT: Duration = Duration::from_secs(24 * 60 * 60);
+const REPLACED_LIMIT: Duration = Duration::from_hours(24);
 /// How long open requests may continue after the last route was removed.
 const UNUSED_LIMIT: Duration = Duration::from_secs(30);
 /// How long open requests may continue when the node stops.
@@ -156,7 +156,7 @@ impl Supervisor {
     async fn adopt(&mut self) {
         for (process, listeners) in ProxyProcess::find_all(&self.sources.data_dir.join(DIRECTORY)).await {
             for listener in listeners {
-                let port = listener.local_addr().map(|address| address.port()).unwrap_or_default();
+                let port = listener.local_addr().map_or_default(|address| address.port());
                 if let Some((scheme, _)) = PORTS.iter().find(|(_, number)| *number == port) {
                     self.listeners.insert(*scheme, listener);
                 }

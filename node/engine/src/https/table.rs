@@ -168,8 +168,8 @@ fn ready_tasks(own: &NodeId, views: &Views, service: &Service, route: &Route, ta
         let is_v6_only = listeners.is_some_and(|all| all.families(Protocol::Tcp, target.port) == Families::V6);
         let address = if is_v6_only { addresses.v6.into() } else { preferred(*addresses) };
         Task {
-            id: report.map(|report| report.id.0).unwrap_or_default(),
-            name: task.map(|task| task_name(views, service, task)).unwrap_or_default(),
+            id: report.map_or_default(|report| report.id.0),
+            name: task.map_or_default(|task| task_name(views, service, task)),
             address: SocketAddr::new(address, target.port),
             h2c: target.h2c,
             is_local: is_local(addresses),

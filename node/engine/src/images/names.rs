@@ -17,7 +17,7 @@ use super::{ImageError, Images};
 /// The registry timeout for a name that the cluster can also resolve.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a registry is skipped after a timeout, so that a cluster without internet access does not wait each time.
-const UNRESPONSIVE_FOR: Duration = Duration::from_secs(60);
+const UNRESPONSIVE_FOR: Duration = Duration::from_mins(1);
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 3;
 

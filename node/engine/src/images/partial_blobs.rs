@@ -13,7 +13,7 @@ use shoal_images::{BlobWriter, Digest};
 /// The maximum number of partial blobs, enough for the layers of a few images.
 const PARTIAL_BLOBS_MAX: usize = 64;
 /// How long a partial blob is kept. This exceeds the longest delay between two attempts to start a task.
-const KEPT_MAX: Duration = Duration::from_secs(600);
+const KEPT_MAX: Duration = Duration::from_mins(10);
 
 /// The first bytes of a blob.
 pub(super) struct PartialBlob {

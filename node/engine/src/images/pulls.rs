@@ -20,7 +20,7 @@ use super::Images;
 /// Timeout for a manager's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a manager. It equals the timeout of the manager's pull.
-const WAIT_MAX: Duration = Duration::from_secs(2 * 60 * 60);
+const WAIT_MAX: Duration = Duration::from_hours(2);
 /// The delay before the peers are tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -250,7 +250,7 @@ mod tests {
 
         // The first request is anonymous, and the second answers the challenge.
         requests.recv().await.unwrap();
-        let second = timeout(Duration::from_secs(60), requests.recv()).await.unwrap().unwrap();
+        let second = timeout(Duration::from_mins(1), requests.recv()).await.unwrap().unwrap();
         assert!(second.contains("Basic YW5uYTpnZWhlaW0="), "{second}");
     }
 }

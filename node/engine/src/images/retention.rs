@@ -18,11 +18,11 @@ use shoal_images::{Deployed, Digest, Reference, Registered, Usage};
 use super::source_order;
 
 /// How long an image is kept after the last version that used it has disappeared, or after it has lost its tags.
-const GRACE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const GRACE: Duration = Duration::from_hours(7 * 24);
 /// How long the image of a removed service is kept, because the service may be deployed again.
-const GRACE_OF_REMOVED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const GRACE_OF_REMOVED: Duration = Duration::from_hours(30 * 24);
 /// How long a full disk keeps an untagged image that no service has used, and the image of a removed service.
-const GRACE_WHEN_FULL: Duration = Duration::from_secs(60 * 60);
+const GRACE_WHEN_FULL: Duration = Duration::from_hours(1);
 
 /// The reason why services need an image, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

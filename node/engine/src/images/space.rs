@@ -17,12 +17,12 @@ use super::retention::{Need, Needs};
 
 /// The time between two checks while services change, and while they do not.
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);
-const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const IDLE_INTERVAL: Duration = Duration::from_mins(1);
 /// The steps in which the time without use is counted. Each step writes the image index.
-const COUNTING_STEP: Duration = Duration::from_secs(10 * 60);
+const COUNTING_STEP: Duration = Duration::from_mins(10);
 /// The time after a build during which the build cache is kept on a full disk, unless less than [`FREE_BYTES_MIN`] is
 /// left.
-const BUILD_CACHE_GRACE: Duration = Duration::from_secs(60 * 60);
+const BUILD_CACHE_GRACE: Duration = Duration::from_hours(1);
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// The settings of a node for removing images.

@@ -36,7 +36,7 @@ use crate::testing::archive::named;
 const FULL: space::Policy = space::Policy { high_water_percent: 0, keeps_old_images: false };
 const ROOMY: space::Policy = space::Policy { high_water_percent: 101, ..FULL };
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 fn prune(store: &ImageStore, views: &Views, own: NodeId, policy: space::Policy) -> Pruned {
     space::prune_unneeded(store, &mut Needs::default(), views, own, policy, Duration::ZERO).unwrap()

@@ -8,7 +8,7 @@ use shoal_cluster::reports::task::TaskState;
 use super::*;
 
 /// This has room for four small tasks.
-const RETENTION: Retention = Retention { age_max: Duration::from_secs(60), bytes_max: 50 << 10 };
+const RETENTION: Retention = Retention { age_max: Duration::from_mins(1), bytes_max: 50 << 10 };
 
 fn add_failure(archive: &LogArchive, number: u8, service: u8) {
     let log = tempfile::tempdir().unwrap();

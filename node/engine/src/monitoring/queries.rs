@@ -29,7 +29,7 @@ use crate::tasks::{QueryFn, TaskError};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Each command of a firewall takes seconds on a small machine.
-const FIREWALL_TIMEOUT: Duration = Duration::from_secs(600);
+const FIREWALL_TIMEOUT: Duration = Duration::from_mins(10);
 /// The maximum number of nodes that are asked at the same time.
 const ASKED_MAX: usize = 64;
 /// The maximum number of tasks whose release is awaited at the same time. It leaves streams for logs and commands.

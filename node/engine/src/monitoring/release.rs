@@ -18,7 +18,7 @@ use crate::driver::batching::UNPACED_MEMBERS_MAX;
 use crate::network::reconcile::AppliedViews;
 
 /// How long a client is assumed to use the task addresses that it has read. Many keep them far beyond the TTL.
-const ADDRESS_LIFETIME: Duration = Duration::from_secs(60);
+const ADDRESS_LIFETIME: Duration = Duration::from_mins(1);
 
 /// A node's answer about a stopping task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

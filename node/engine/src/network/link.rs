@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// After this time, any other interface with a carrier counts. It may be a LAN without a router, or only a bridge.
-const OTHER_INTERFACE_WAIT: Duration = Duration::from_secs(5 * 60);
+const OTHER_INTERFACE_WAIT: Duration = Duration::from_mins(5);
 
 /// Starts watching in the background. The value is `true` while the link is down. `overlay` is the name of the
 /// overlay's interface.

@@ -18,7 +18,7 @@ use super::labels;
 use super::linger::Linger;
 
 /// How long open connections are still forwarded after their port has been unpublished.
-const FINISH_CONNECTIONS: Duration = Duration::from_secs(60);
+const FINISH_CONNECTIONS: Duration = Duration::from_mins(1);
 /// A daemon that has just started may have outdated information, so it waits this long before it resets connections to
 /// a node that it has never seen up.
 const TRUST_FAILURES_AFTER: Duration = Duration::from_secs(10);
@@ -173,7 +173,7 @@ fn shares_its_address(views: &Views) -> bool {
 }
 
 fn ready_tasks<'a>(views: &'a Views, service: &Service) -> &'a [Addresses] {
-    views.names.services.get(service.spec.name.folded()).map(Vec::as_slice).unwrap_or_default()
+    views.names.services.get(service.spec.name.folded()).map_or_default(Vec::as_slice)
 }
 
 /// Returns the ready tasks of a service, each with the address families of the connections that it should get.

@@ -99,7 +99,7 @@ impl NatTraversal {
         let paths = self.overlay.paths().borrow().clone();
         let connections = self.transport.direct_peers();
         let public = self.transport.public_addresses();
-        let own_interfaces = views.host_addresses.get(&self.own).map(Vec::as_slice).unwrap_or_default();
+        let own_interfaces = views.host_addresses.get(&self.own).map_or_default(Vec::as_slice);
 
         let mut hints = BTreeMap::new();
         let mut alternatives = BTreeMap::new();

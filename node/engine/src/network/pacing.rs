@@ -185,7 +185,7 @@ mod tests {
         change(add_remote_task);
         changed(&mut receiver, &own, &applied, Instant::now()).await.unwrap();
 
-        let far_ahead = Instant::now() + Duration::from_secs(3_600);
+        let far_ahead = Instant::now() + Duration::from_hours(1);
         let mut waiting = std::pin::pin!(changed(&mut receiver, &own, &applied, far_ahead));
         change(add_remote_task);
         assert!((&mut waiting).now_or_never().is_none());

@@ -202,7 +202,7 @@ pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
     transport.set_overlay_ip(views.routes.own.node().v4.map(IpAddr::V4));
     transport.set_listed(views.members.iter().map(|member| (member.id, member.meta.gossip)).collect());
     let others = views.removed.keys().filter(|node| *node != own);
-    let name = |node| views.member(node).map(|member| member.meta.name.to_string()).unwrap_or_default();
+    let name = |node| views.member(node).map_or_default(|member| member.meta.name.to_string());
     transport.set_removed(others.map(|node| (*node, name(node))).collect());
 }
 

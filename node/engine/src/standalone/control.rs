@@ -13,7 +13,7 @@ use crate::container::resources;
 const KILL: i32 = Signal::SIGKILL as i32;
 pub(super) const DEFAULT_TIMEOUT_S: i64 = 10;
 /// The grace period that stands for "no timeout".
-const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_hours(365 * 24);
 /// The time between a shim's last response and the report of its container's exit.
 const EXIT_DELAY_MAX: Duration = Duration::from_secs(2);
 

@@ -36,7 +36,7 @@ impl Registry {
     }
 
     pub(super) fn find_exactly(&self, text: &str) -> Option<Arc<Container>> {
-        let named = || self.containers.get(self.ids.get(text.strip_prefix('/').unwrap_or(text))?);
+        let named = || self.containers.get(self.ids.get(text.trim_prefix('/'))?);
         self.containers.get(text).or_else(named).cloned()
     }
 
@@ -103,7 +103,7 @@ impl Registry {
 }
 
 fn parse(text: &str) -> Result<&str, Error> {
-    let name = text.strip_prefix('/').unwrap_or(text);
+    let name = text.trim_prefix('/');
     let is_valid = name.len() <= NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
@@ -120,6 +120,8 @@ fn parse(text: &str) -> Result<&str, Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::standalone::Record;
 
@@ -142,11 +144,11 @@ mod tests {
     fn names_are_valid_and_unique() {
         let mut registry = Registry::default();
         for name in ["", "-a", "a b", "a/b", "a\n", &"a".repeat(256)] {
-            assert!(matches!(registry.reserve(Some(name), "1"), Err(Error::Invalid(_))), "{name}");
+            assert_matches!(registry.reserve(Some(name), "1"), Err(Error::Invalid(_)), "{name}");
         }
 
         assert_eq!(registry.reserve(Some("/app_db.1"), "1").unwrap(), "app_db.1");
-        assert!(matches!(registry.reserve(Some("app_db.1"), "2"), Err(Error::Conflict(_))));
+        assert_matches!(registry.reserve(Some("app_db.1"), "2"), Err(Error::Conflict(_)));
         for id in 1..CONTAINERS_MAX {
             registry.reserve(None, &id.to_string()).unwrap();
         }

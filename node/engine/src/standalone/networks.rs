@@ -174,5 +174,5 @@ fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Error> {
 /// Checks that a text can be used as one word in DNS, `/etc/hosts` or `/etc/resolv.conf`.
 fn check_word(what: &str, text: &str) -> Result<(), Error> {
     let is_valid = (1..=255).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_valid { Ok(()) } else { Err(invalid(what, text)) }
+    is_valid.ok_or_else(|| invalid(what, text))
 }

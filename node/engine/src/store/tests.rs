@@ -1,5 +1,7 @@
 //! Tests of the store on a real directory, covering restarts, crashes, full disks and damage.
 
+use std::assert_matches;
+
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::*;
@@ -181,7 +183,7 @@ fn state_of_another_cluster_is_rejected() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
     let directory = DataDirectory::open(folder.path()).expect("free");
-    assert!(matches!(Store::open(&directory, [4; 32]), Err(StoreError::OtherCluster { .. })));
+    assert_matches!(Store::open(&directory, [4; 32]), Err(StoreError::OtherCluster { .. }));
 }
 
 #[test]
@@ -189,7 +191,7 @@ fn directory_cannot_be_opened_twice() {
     let folder = tempfile::tempdir().expect("tempdir");
     let held = DataDirectory::open(folder.path()).expect("free");
     let error = DataDirectory::open(folder.path()).expect_err("held");
-    assert!(matches!(error, StoreError::Locked { .. }), "{error}");
+    assert_matches!(error, StoreError::Locked { .. });
     drop(held);
     DataDirectory::open(folder.path()).expect("free again");
 }
@@ -203,7 +205,7 @@ fn open_waits_for_previous_holder() {
 
     // The holder has released the lock but may still have its ports.
     fs::write(folder.path().join("lock"), format!("{} {started}", holder.id())).expect("write");
-    assert!(matches!(DataDirectory::open(folder.path()), Err(StoreError::Locked { .. })), "its holder is alive");
+    assert_matches!(DataDirectory::open(folder.path()), Err(StoreError::Locked { .. }), "its holder is alive");
 
     holder.kill().expect("it runs");
     // The child has not been reaped, so it is a zombie that holds no resources.
@@ -278,9 +280,9 @@ fn failed_write_blocks_later_writes() {
         store.file = OpenOptions::new().write(true).open("/dev/full").expect("/dev/full");
 
         let error = store.append(&["lost"]).expect_err("the disk is full");
-        assert!(matches!(error, StoreError::Write { .. }), "{error}");
-        assert!(matches!(store.append(&["later"]), Err(StoreError::Failed { .. })));
-        assert!(matches!(store.rewrite(&["later"]), Err(StoreError::Failed { .. })));
+        assert_matches!(error, StoreError::Write { .. });
+        assert_matches!(store.append(&["later"]), Err(StoreError::Failed { .. }));
+        assert_matches!(store.rewrite(&["later"]), Err(StoreError::Failed { .. }));
     }
 
     assert_eq!(reopen(folder.path()).1.expect("opens").1, written);
@@ -330,7 +332,7 @@ fn oversized_record_leaves_store_usable() {
     let (_directory, opened) = reopen(folder.path());
     let (mut store, _) = opened.expect("opens");
     let error = store.append(&[vec![0; RECORD_BYTES_MAX + 1]]).expect_err("too long");
-    assert!(matches!(error, StoreError::TooLong { .. }), "{error}");
+    assert_matches!(error, StoreError::TooLong { .. });
     store.append(&["fits"]).expect("append");
 }
 

@@ -33,7 +33,7 @@ use crate::volumes::Volumes;
 use crate::volumes::holds::Holds;
 
 /// The longest stop grace period that a client may request.
-const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const GRACE_MAX: Duration = Duration::from_hours(24);
 
 /// Runs the checks of `shoal doctor` on this node and returns the findings. The call may block for several seconds.
 pub type Examine = Arc<dyn Fn() -> io::Result<Vec<String>> + Send + Sync>;

@@ -26,7 +26,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a response, in addition to any grace period in the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for a response from a node that may have to pull an image first.
-const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const PULL_TIMEOUT: Duration = Duration::from_mins(15);
 /// The maximum size of the response to a query.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
@@ -135,7 +135,7 @@ impl RemoteTasks {
         let within = match &request {
             TaskRequest::Wait | TaskRequest::Remove => None,
             // The service's grace period applies and may be long, so wait for up to an hour.
-            TaskRequest::Stop { grace_ms: None, .. } => Some(Duration::from_secs(3_600)),
+            TaskRequest::Stop { grace_ms: None, .. } => Some(Duration::from_hours(1)),
             TaskRequest::Stop { grace_ms: Some(ms), .. } => Some(RESPONSE_TIMEOUT + Duration::from_millis(*ms)),
             TaskRequest::Details
             | TaskRequest::Sample

@@ -1,5 +1,6 @@
 //! Tests task access over real transports, using a scripted implementation of [`Tasks`].
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,12 +96,12 @@ async fn remote_logs_and_requests_work() {
     assert_eq!(lines, ["one\n", "two\n", "three\n"]);
 
     let response = pair.tasks.request(TASK, TaskRequest::Processes).await.expect("request succeeds");
-    assert!(matches!(&response, TaskResponse::Processes(all) if all[0].pid == 42), "{response:?}");
+    assert_matches!(&response, TaskResponse::Processes(all) if all[0].pid == 42);
     assert_eq!(pair.tasks.request(other, TaskRequest::Sample).await, Err(TaskError::Missing(other)));
 
     let too_many = vec![TASK; LOG_TASKS_MAX + 1];
     let refused = pair.tasks.logs(logs_of(too_many, false)).recv().await;
-    assert!(matches!(refused, Some(LogEvent::Failed(TaskError::Refused(_)))), "{refused:?}");
+    assert_matches!(refused, Some(LogEvent::Failed(TaskError::Refused(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -122,7 +123,7 @@ async fn remote_exec_forwards_io_and_exit_code() {
     assert_eq!(next(&mut session).await, Some(SessionOutput::Exit(3)));
     assert_eq!(next(&mut session).await, None);
 
-    assert!(matches!(pair.exec("nowhere").await, Err(TaskError::NotRun { exit_code: 127, .. })));
+    assert_matches!(pair.exec("nowhere").await, Err(TaskError::NotRun { exit_code: 127, .. }));
     let mut lost = pair.exec("lost").await.expect("command starts");
     assert_eq!(next(&mut lost).await, None, "a lost session must not report an exit code");
 }
@@ -146,7 +147,7 @@ async fn slow_reader_blocks_only_its_own_stream() {
         .await
         .expect("no timeout")
         .expect("request succeeds");
-    assert!(matches!(next(&mut floods[0]).await, Some(SessionOutput::Stdout(_))));
+    assert_matches!(next(&mut floods[0]).await, Some(SessionOutput::Stdout(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,13 +162,13 @@ async fn requests_fail_when_the_node_is_down() {
     pair.views.send_replace(Arc::new(views));
 
     let failed = timeout(TIMEOUT, followed.recv()).await.expect("no timeout");
-    assert!(matches!(failed, Some(LogEvent::Failed(TaskError::Unreachable(_)))), "{failed:?}");
+    assert_matches!(failed, Some(LogEvent::Failed(TaskError::Unreachable(_))));
     assert_eq!(next(&mut session).await, None);
 
     // The connection is still open and fast. Repeat often enough that a response would win a race.
     for _ in 0..1_000 {
         let refused = timeout(TIMEOUT, pair.tasks.request(TASK, TaskRequest::Sample)).await.expect("no timeout");
-        assert!(matches!(refused, Err(TaskError::Unreachable(_))), "{refused:?}");
+        assert_matches!(refused, Err(TaskError::Unreachable(_)));
     }
 }
 

@@ -19,7 +19,7 @@ use super::copies::CopyState;
 use super::{Marks, Volumes};
 
 /// The longest time that a request may spend on measuring volumes.
-const MEASURE_MAX: Duration = Duration::from_secs(60);
+const MEASURE_MAX: Duration = Duration::from_mins(1);
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 

@@ -21,7 +21,7 @@ use super::staging::Staging;
 /// The longest pause for cloning files if the client has not asked for a pause.
 const UNASKED_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The time to wait for tasks that are starting, and for an export that reads a volume in place.
-const GATE_TIMEOUT: Duration = Duration::from_secs(120);
+const GATE_TIMEOUT: Duration = Duration::from_mins(2);
 /// If the daemon hangs, tasks resume by themselves this long after the limit of their pause.
 const RESUME_MARGIN: Duration = Duration::from_secs(5);
 

@@ -45,7 +45,7 @@ const NAME_BYTES_MAX: usize = 63;
 /// Timeout for each step of the exchange, on both sides.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum clock offset of a joining node. Members warn about each other's clocks at the same threshold.
-pub const CLOCK_BOUND: Duration = Duration::from_secs(60);
+pub const CLOCK_BOUND: Duration = Duration::from_mins(1);
 
 const _: () = assert!(MEMBERS_MAX * (33 + ADDRESSES_MAX * 20) + 8192 < ANSWER_BYTES_MAX);
 

@@ -27,11 +27,11 @@ use super::IdentityError;
 /// The DNS name in every leaf, and the server name that every client requests.
 pub const SERVER_NAME: &str = "node.shoal.internal";
 /// How far a root is backdated, so that tools with a slow clock accept it.
-const BACKDATED: Duration = Duration::from_secs(3600);
+const BACKDATED: Duration = Duration::from_hours(1);
 /// The lifetime of the leaf with which the first node starts, until the core issues one.
-const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const LEAF_VALID: Duration = Duration::from_hours(10 * 365 * 24);
 /// The lifetime of a root that shoal generates.
-const ROOT_VALID: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
+const ROOT_VALID: Duration = Duration::from_hours(30 * 365 * 24);
 
 /// The role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -123,6 +123,8 @@ pub fn subject_of(certificate: &[u8]) -> Option<(String, Vec<u8>, Vec<u8>)> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rcgen::{CertificateParams, GeneralSubtree, IsCa, NameConstraints, date_time_ymd};
 
     use super::*;
@@ -138,17 +140,17 @@ mod tests {
     #[test]
     fn unusable_roots_are_rejected() {
         assert!(read(|_| {}).is_ok());
-        assert!(matches!(read(|params| params.is_ca = IsCa::ExplicitNoCa), Err(RootError::NoCa)));
-        assert!(matches!(read(|params| params.not_after = date_time_ymd(2001, 1, 1)), Err(RootError::Dated { .. })));
+        assert_matches!(read(|params| params.is_ca = IsCa::ExplicitNoCa), Err(RootError::NoCa));
+        assert_matches!(read(|params| params.not_after = date_time_ymd(2001, 1, 1)), Err(RootError::Dated { .. }));
 
         let permitted_subtrees = vec![GeneralSubtree::DnsName("example.org".to_owned())];
         let narrow = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
-        assert!(matches!(read(|params| params.name_constraints = narrow), Err(RootError::Refused(_))));
+        assert_matches!(read(|params| params.name_constraints = narrow), Err(RootError::Refused(_)));
 
         let root = NewRoot::generate().unwrap();
         let (_, key) = NewRoot::request().unwrap();
-        assert!(matches!(NewRoot::read(&authority::pem(&root.certificate.into()), key), Err(RootError::OtherKey)));
-        assert!(matches!(NewRoot::read("nothing", root.key), Err(RootError::NoCertificate)));
-        assert!(matches!(NewRoot::read_key("nothing"), Err(RootError::NoKey)));
+        assert_matches!(NewRoot::read(&authority::pem(&root.certificate.into()), key), Err(RootError::OtherKey));
+        assert_matches!(NewRoot::read("nothing", root.key), Err(RootError::NoCertificate));
+        assert_matches!(NewRoot::read_key("nothing"), Err(RootError::NoKey));
     }
 }

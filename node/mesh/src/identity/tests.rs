@@ -1,5 +1,6 @@
 //! Tests of identities on a real directory, and of their certificates in real TLS handshakes.
 
+use std::assert_matches;
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -184,11 +185,11 @@ fn damaged_and_foreign_files_are_rejected() {
         let path = data.path().join("identity").join(file);
         fs::copy(other.path().join("identity").join(file), &path).expect("copies the other cluster's file");
         let error = Identity::load(data.path()).expect_err(file);
-        assert!(matches!(error, IdentityError::Damaged { .. }), "{file}: {error}");
+        assert_matches!(error, IdentityError::Damaged { .. }, "{file}: {error}");
 
         fs::write(&path, b"garbage").expect("writes");
         let error = Identity::load(data.path()).expect_err(file);
-        assert!(matches!(error, IdentityError::Damaged { .. }), "{file}: {error}");
+        assert_matches!(error, IdentityError::Damaged { .. }, "{file}: {error}");
         assert!(error.to_string().contains("backup"), "{error}");
         assert!(error.to_string().contains("`state`"), "the volumes must stay in place: {error}");
     }
@@ -211,10 +212,10 @@ fn damaged_contacts_are_skipped() {
 fn missing_file_differs_from_no_identity() {
     let (data, _) = new_cluster();
     fs::remove_file(data.path().join("identity/node.crt")).expect("removes");
-    assert!(matches!(Identity::load(data.path()), Err(IdentityError::Unreadable { .. })));
+    assert_matches!(Identity::load(data.path()), Err(IdentityError::Unreadable { .. }));
 
     let empty = tempfile::tempdir().expect("tempdir");
-    assert!(matches!(Identity::load(empty.path()), Err(IdentityError::Missing { .. })));
+    assert_matches!(Identity::load(empty.path()), Err(IdentityError::Missing { .. }));
 }
 
 #[test]
@@ -240,7 +241,7 @@ fn partial_identity_is_ignored() {
     fs::create_dir(data.path().join("identity.new")).expect("mkdir");
     fs::write(data.path().join("identity.new/node.key"), b"half").expect("write");
 
-    assert!(matches!(Identity::load(data.path()), Err(IdentityError::Missing { .. })));
+    assert_matches!(Identity::load(data.path()), Err(IdentityError::Missing { .. }));
     Identity::create_cluster(data.path(), "one", Default::default()).expect("replaces the partial identity");
     Identity::load(data.path()).expect("loads");
 }
@@ -270,7 +271,7 @@ fn invalid_signing_requests_are_rejected() {
 
     let other = rcgen::KeyPair::generate().expect("a key of another kind");
     let request = rcgen::CertificateParams::default().serialize_request(&other).expect("request");
-    assert!(matches!(issue(&ours, request.der(), Role::Manager), Err(IdentityError::NotEd25519)));
+    assert_matches!(issue(&ours, request.der(), Role::Manager), Err(IdentityError::NotEd25519));
 }
 
 #[test]

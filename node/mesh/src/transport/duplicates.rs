@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use shoal_api::timestamp::since_epoch;
 
 /// How often an inactive duplicate announces itself to the members.
-pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a duplicate is reported after it was last seen.
 const REPORT_DURATION: Duration = Duration::from_secs(3 * ANNOUNCE_INTERVAL.as_secs());
 

@@ -32,7 +32,7 @@ use super::{Behaviour, BehaviourEvent, Shared, TransportEvent, peer_span};
 use crate::identity::{node_id_of_peer, peer_id_of};
 
 /// A connection without streams is closed after this time.
-pub(super) const CONNECTION_IDLE: Duration = Duration::from_secs(120);
+pub(super) const CONNECTION_IDLE: Duration = Duration::from_mins(2);
 /// A connection that ends within this time of its last use is opened again. Otherwise it is treated as idle.
 const IN_USE: Duration = Duration::from_secs(90);
 /// Maximum number of incoming message streams from all peers.

@@ -49,7 +49,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
 /// single probe is lost, so this is longer than the usual time between two pings to a member.
 const KEEPALIVE: Duration = Duration::from_secs(90);
 /// Rejections are reported at most once in this interval for each address.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of addresses whose last report is remembered.
 const REPORTED_MAX: usize = 1024;
 /// The multiplexer's protocol name. It is implied by the ALPN name and not negotiated.
@@ -443,6 +443,8 @@ pub(super) fn multiaddress(address: SocketAddr) -> Multiaddr {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -453,10 +455,10 @@ mod tests {
             rustls::Error::AlertReceived(AlertDescription::CertificateExpired),
         ] {
             let error = tls_error(io::Error::other(tls));
-            assert!(matches!(error, HandshakeError::Clock(_)), "{error}");
+            assert_matches!(error, HandshakeError::Clock(_));
         }
 
         let stranger = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        assert!(matches!(tls_error(io::Error::other(stranger)), HandshakeError::Tls(_)));
+        assert_matches!(tls_error(io::Error::other(stranger)), HandshakeError::Tls(_));
     }
 }

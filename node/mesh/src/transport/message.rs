@@ -31,7 +31,7 @@ const WRITE_BYTES: usize = 64 << 10;
 /// The peer is considered unreachable if a write takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stream is closed after this long without a message. A new stream is opened when needed.
-const STREAM_IDLE: Duration = Duration::from_secs(60);
+const STREAM_IDLE: Duration = Duration::from_mins(1);
 
 /// Maximum number of incoming message streams from one peer. This allows for two connections and closing streams.
 const READERS_MAX: usize = 8;

@@ -16,7 +16,7 @@ use tracing::warn;
 use super::event_loop::TransportCommand;
 
 /// How often a removed node may connect, and how often its attempts are logged.
-const INTERVAL: Duration = Duration::from_secs(60);
+const INTERVAL: Duration = Duration::from_mins(1);
 /// How long a removed node stays connected. This is enough for the core to notify it.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 

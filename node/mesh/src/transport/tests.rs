@@ -1,5 +1,6 @@
 //! Tests of the transport and admission over real loopback sockets.
 
+use std::assert_matches;
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::Instant;
@@ -417,7 +418,7 @@ async fn bad_tokens_and_names_are_refused() {
     }
 
     let error = admission::join(&other.seed(), &one.token(), &key, "two").await.expect_err("another cluster");
-    assert!(matches!(error, AdmissionError::OtherCluster { .. }), "{error}");
+    assert_matches!(error, AdmissionError::OtherCluster { .. });
     assert!(error.is_definite() && error.to_string().contains("another cluster"));
 
     for (name, expected) in [("taken", Refusal::NameTaken { name: "taken".into() }), ("no good", Refusal::BadName)] {
@@ -440,7 +441,7 @@ async fn release_that_cannot_read_the_format_is_refused() {
 
     let joined = admission::join_at(&one.seed(), &one.token(), &key, "two", now_ms, FORMAT_OLDEST + 1).await;
     let error = joined.expect_err("the cluster has a newer format");
-    assert!(matches!(error, AdmissionError::Refused { refusal: Refusal::Version { .. }, .. }), "{error}");
+    assert_matches!(error, AdmissionError::Refused { refusal: Refusal::Version { .. }, .. });
 
     // The seed responds with the version of the request, so its response looks like one from an old seed.
     let joined = admission::join_at(&one.seed(), &one.token(), &key, "two", now_ms, FORMAT_OLDEST).await;
@@ -460,7 +461,7 @@ async fn clock_offset_is_reported_to_the_joiner() {
         let error = admission::join_at(&one.seed(), &token, &key, "two", wall_ms, FORMAT + 1)
             .await
             .expect_err("the clock is off");
-        assert!(matches!(&error, AdmissionError::Refused { refusal: Refusal::Clock { .. }, .. }), "{error}");
+        assert_matches!(&error, AdmissionError::Refused { refusal: Refusal::Clock { .. }, .. });
         assert!(error.is_definite() && error.to_string().contains(words), "{error}");
     }
 
@@ -480,7 +481,7 @@ async fn worker_cannot_admit_nodes() {
     let data = tempfile::tempdir().expect("tempdir");
     let worker = Node::start(Identity::adopt(data.path(), "two", key, &admitted).expect("adopts"), data);
     let error = admission::join(&worker.seed(), &token, &NodeKey::generate(), "three").await.expect_err("a worker");
-    assert!(matches!(error, AdmissionError::Refused { refusal: Refusal::NotManager, .. }), "{error}");
+    assert_matches!(error, AdmissionError::Refused { refusal: Refusal::NotManager, .. });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -520,7 +521,7 @@ async fn join_rejects_a_non_shoal_server() {
 
     let token = Token { fingerprint: [1; 32], secret: Secret::generate() };
     let error = admission::join(&address.to_string(), &token, &NodeKey::generate(), "x").await.expect_err("mail");
-    assert!(matches!(error, AdmissionError::NotAShoal { .. } | AdmissionError::Unreachable { .. }), "{error}");
+    assert_matches!(error, AdmissionError::NotAShoal { .. } | AdmissionError::Unreachable { .. });
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -559,9 +560,9 @@ async fn blob_is_served_from_any_offset() {
     }
 
     let missing = two.transport.fetch_blob(one.id(), "../../etc/passwd", 0).await.expect_err("missing");
-    assert!(matches!(missing, crate::transport::blobs::BlobFetchError::NotFound { .. }), "{missing}");
+    assert_matches!(missing, crate::transport::blobs::BlobFetchError::NotFound { .. });
     let past_end = two.transport.fetch_blob(one.id(), "sha256:abc", length + 1).await.expect_err("past the end");
-    assert!(matches!(past_end, crate::transport::blobs::BlobFetchError::Failed { .. }), "{past_end}");
+    assert_matches!(past_end, crate::transport::blobs::BlobFetchError::Failed { .. });
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@ const BURST: Duration = Duration::from_secs(4);
 /// The longest delay that outgoing data can cause.
 const DEBT_MAX: Duration = Duration::from_millis(50);
 /// How often throttling is logged for a member, and how long it is shown in the status.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The rate limiter for one member.
 #[derive(Debug, Default)]

@@ -207,7 +207,7 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
 }
 
 fn check_privileges(ownership: &Ownership<'_>, before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Checked {
-    let old = before.map(|before| privileges::of(ownership, &canonical(before))).unwrap_or_default();
+    let old = before.map_or_default(|before| privileges::of(ownership, &canonical(before)));
     let new = privileges::of(ownership, &canonical(spec));
 
     let added = new.difference(&old).map(|privilege| ("add or change", privilege));

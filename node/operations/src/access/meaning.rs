@@ -30,7 +30,7 @@ fn canonical_options(options: &mut ContainerOptions) {
     for names in [&mut options.capabilities_added, &mut options.capabilities_dropped] {
         for name in names.iter_mut() {
             let upper = name.to_ascii_uppercase();
-            *name = upper.strip_prefix("CAP_").unwrap_or(&upper).to_owned();
+            *name = upper.trim_prefix("CAP_").to_owned();
         }
         names.sort();
         names.dedup();

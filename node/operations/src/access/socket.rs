@@ -12,7 +12,7 @@ use shoal_engine::executor::socket::{self, RestrictionError};
 ///
 /// Earlier releases accepted such specs. A service that already has the same mistake can therefore still be updated.
 pub fn check_api_label(previous: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), RestrictionError> {
-    let known = previous.map(mistakes).unwrap_or_default();
+    let known = previous.map_or_default(mistakes);
     mistakes(spec).into_iter().find(|mistake| !known.contains(mistake)).map_or(Ok(()), Err)
 }
 

@@ -15,7 +15,7 @@ use super::webhook::{self, DeliveryError, Message, UrlError, Webhook};
 use crate::cluster::ClusterAccess;
 
 const DELAY_MIN: Duration = Duration::from_secs(1);
-const DELAY_MAX: Duration = Duration::from_secs(24 * 3_600);
+const DELAY_MAX: Duration = Duration::from_hours(24);
 
 /// The reason why a receiver was not added, or why its test failed.
 #[derive(Debug, thiserror::Error)]

@@ -20,16 +20,16 @@ const TAKEOVER: Duration = Duration::from_secs(1);
 /// A longer gap between two observations means that this process was suspended, and that its views are out of date.
 const GAP_MAX: Duration = Duration::from_secs(5);
 /// Only a gap of this length restarts a pause. Otherwise an overloaded manager would never send.
-const GAP_MAX_IN_PAUSE: Duration = Duration::from_secs(60);
+const GAP_MAX_IN_PAUSE: Duration = Duration::from_mins(1);
 const RETRY_FIRST: Duration = Duration::from_secs(2);
-const RETRY_MAX: Duration = Duration::from_secs(300);
+const RETRY_MAX: Duration = Duration::from_mins(5);
 /// The maximum number of unresolved alerts for each receiver. Further problems wait until others are resolved.
 const FIRING_MAX: usize = 500;
 /// The maximum number of effects in the record of one alert.
 const EFFECTS_MAX: usize = 2_000;
 /// While its cause lasts, an effect must be gone for this long before its own alert is resolved. An effect that comes
 /// and goes therefore sends one alert.
-const EFFECT_GONE: Duration = Duration::from_secs(600);
+const EFFECT_GONE: Duration = Duration::from_mins(10);
 
 /// The kind and the subject of a problem.
 type ProblemKey = (String, String);

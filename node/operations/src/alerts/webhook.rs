@@ -27,7 +27,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const CAUSE_BYTES_MAX: usize = 1_500;
 const ERROR_BYTES_MAX: usize = 200;
 /// A longer `Retry-After` is shortened, so that one wrong header cannot disable a receiver.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(24 * 3_600);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 /// The length of the key in the URL of a Mattermost webhook.
 const MATTERMOST_KEY_CHARS: usize = 26;
 /// The problem `route-failing` also ends when the requests stop, so its resolution must not claim a recovery.
@@ -221,7 +221,7 @@ fn describe(error: reqwest::Error) -> DeliveryError {
 
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    DeliveryError::Connection(short_line(&causes.last().map(ToString::to_string).unwrap_or_default(), ERROR_BYTES_MAX))
+    DeliveryError::Connection(short_line(&causes.last().map_or_default(ToString::to_string), ERROR_BYTES_MAX))
 }
 
 pub(super) fn parse_url(text: &str) -> Result<Url, UrlError> {

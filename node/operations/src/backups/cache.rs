@@ -19,7 +19,7 @@ const FOLDER: &str = "backup-cache";
 const SNAPSHOTS: &str = "snapshots.json";
 /// restic fails if it cannot write to its cache, and a node with a full disk needs its backups most.
 const FREE_BYTES_MIN: u64 = 1 << 30;
-const UNUSED_MAX: Duration = Duration::from_secs(40 * 24 * 3_600);
+const UNUSED_MAX: Duration = Duration::from_hours(40 * 24);
 
 impl BackupAccess {
     /// Returns a repository with its cache, if the disk has room for that.

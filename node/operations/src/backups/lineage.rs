@@ -25,7 +25,7 @@ impl Memory {
     /// Returns what data with these marks remembers about its backups in one target.
     pub(super) fn of_marks(mut marks: Marks, target: &str) -> Self {
         let first = marks.remove(UNMARKED);
-        let without_marks = first.map(|first| WithoutMarks::SinceMove(first.number)).unwrap_or_default();
+        let without_marks = first.map_or_default(|first| WithoutMarks::SinceMove(first.number));
         let own = marks.remove(target);
 
         // Each target counts for itself, even if a branch has the same name in two of them.

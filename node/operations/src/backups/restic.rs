@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 /// A command fails if it makes no progress for this long.
-const STALL_MAX: Duration = Duration::from_secs(3 * 60);
+const STALL_MAX: Duration = Duration::from_mins(3);
 /// How often the progress is checked within that time.
 const PROGRESS_CHECKS: u32 = 18;
 /// A command makes progress if it reads or writes this much. Retries of a failing request stay below it.

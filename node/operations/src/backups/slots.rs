@@ -18,7 +18,7 @@ use crate::volumes::inventories::is_up;
 
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two attempts, and between the turns of two managers.
-const TURN: Duration = Duration::from_secs(60);
+const TURN: Duration = Duration::from_mins(1);
 
 /// The changes for the volumes of one template and one target.
 #[derive(Debug, PartialEq, Eq)]

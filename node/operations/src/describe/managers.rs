@@ -56,7 +56,7 @@ pub async fn confirm_leave(views: &Views, queries: &Queries) -> Result<(), Leave
 
     let answers = queries.ask_each::<bool>(asked);
     let is_confirmed = answers.any(|(_, stays)| std::future::ready(stays == Ok(true))).await;
-    if is_confirmed { Ok(()) } else { Err(LeaveRisk::Unconfirmed) }
+    is_confirmed.ok_or(LeaveRisk::Unconfirmed)
 }
 
 /// Returns `true` if any member is a manager, even if it is down.

@@ -49,7 +49,7 @@ pub(crate) fn conflicts(views: &Views, service: &Service) -> Vec<String> {
 
 /// Returns `true` if a service holds a published port.
 pub fn is_held(views: &Views, outside: Outside, service: &Service) -> bool {
-    let claims = views.ports.get(&outside).map(Vec::as_slice).unwrap_or_default();
+    let claims = views.ports.get(&outside).map_or_default(Vec::as_slice);
     holders(claims).any(|claim| claim.service == service.id)
 }
 

@@ -81,7 +81,7 @@ pub fn spec_of_task<'a>(views: &'a Views, task: &TaskView) -> Option<&'a TaskSpe
 pub fn labels(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
     let report = &task.report;
     let service = service_of(views, task);
-    let mut labels = spec_of_task(views, task).map(|spec| spec.labels.clone()).unwrap_or_default();
+    let mut labels = spec_of_task(views, task).map_or_default(|spec| spec.labels.clone());
     let name = service.map_or_else(|| report.service.to_string(), |service| service.spec.name.to_string());
 
     let swarm = SwarmLabels {
@@ -97,6 +97,6 @@ pub fn labels(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
 
 /// Returns the attributes of a container's events: its labels, name and image.
 pub fn attributes(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
-    let image = spec_of_task(views, task).map_or_else(String::new, |spec| image_text(&spec.image));
+    let image = spec_of_task(views, task).map_or_default(|spec| image_text(&spec.image));
     event_attributes(labels(views, task), &container_name(views, task), &image)
 }

@@ -62,7 +62,7 @@ pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> 
         }
         VolumeAffinity::Waits { volume, maker } => {
             let maker = views.service(maker);
-            let maker = maker.map(|maker| maker.spec.name.to_string()).unwrap_or_default();
+            let maker = maker.map_or_default(|maker| maker.spec.name.to_string());
             Some(format!("waits for volume {volume}, which service {maker} creates"))
         }
         VolumeAffinity::At { volume, node } => {
@@ -144,7 +144,7 @@ pub fn state_of(views: &Views, node: &NodeId) -> Option<&'static str> {
         MemberState::Alive | MemberState::Suspect => {}
     }
 
-    match views.nodes.get(node).map(|node| node.spec.availability).unwrap_or_default() {
+    match views.nodes.get(node).map_or_default(|node| node.spec.availability) {
         Availability::Active => None,
         Availability::Pause => Some("is paused"),
         Availability::Drain => Some("is drained"),

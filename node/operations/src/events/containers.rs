@@ -59,7 +59,7 @@ pub async fn watch(events: Arc<Events>, runtime: Runtime, mut views: watch::Rece
         let deadline = Instant::now() + VIEWS_WAIT_MAX;
         for (id, step) in batch {
             if step == Step::Created {
-                let attributes = runtime.status(&id.to_string()).map(stored_attributes).unwrap_or_default();
+                let attributes = runtime.status(&id.to_string()).map_or_default(stored_attributes);
                 containers.insert(id, Container::new(id, attributes));
             }
             let Some(container) = containers.get_mut(&id) else { continue };
@@ -101,7 +101,7 @@ fn is_shown(views: &Views, id: TaskId, step: Step) -> bool {
 /// Returns the attributes of a container's events, or no attributes if it has no stored settings.
 fn stored_attributes(status: ContainerStatus) -> Attributes {
     let stored = settings::stored(&ContainerSpec { labels: status.labels, ..ContainerSpec::default() });
-    stored.map(|stored| event_attributes(stored.config.labels, &stored.name, &stored.config.image)).unwrap_or_default()
+    stored.map_or_default(|stored| event_attributes(stored.config.labels, &stored.name, &stored.config.image))
 }
 
 fn publish_oom(events: &Events, container: &Container) {

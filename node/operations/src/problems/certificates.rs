@@ -43,7 +43,7 @@ fn of_node(views: &Views, member: &Member, now_ms: u64) -> Option<Problem> {
 
 fn of_host(shown: &ShownCertificate) -> Option<Problem> {
     let host = &shown.name;
-    let until = shown.until_ms.map(rfc3339).unwrap_or_default();
+    let until = shown.until_ms.map_or_default(rfc3339);
     let (kind, summary) = match shown.state {
         CertificateState::Valid | CertificateState::Ordering | CertificateState::Unused => return None,
         CertificateState::Missing => (ProblemKind::HttpsCertificateMissing, format!("{host} has no certificate")),

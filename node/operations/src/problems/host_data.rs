@@ -55,7 +55,7 @@ pub(super) fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> boo
         manager: views.is_manager(id),
         os: member.meta.os.clone(),
         architecture: member.meta.architecture.clone(),
-        labels: views.nodes.get(id).map(|node| node.spec.labels.clone()).unwrap_or_default(),
+        labels: views.nodes.get(id).map_or_default(|node| node.spec.labels.clone()),
         engine_labels: member.meta.labels.clone(),
         capacity: Amounts::default(),
         active: true,

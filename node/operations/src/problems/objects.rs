@@ -92,7 +92,7 @@ fn outdated_secrets(views: &Views, service: &Service) -> Option<Problem> {
         // Tasks that reload their files have one revision for all contents, and follow the wanted spec.
         let own = service.spec_of(task.report.revision).map(|spec| &spec.task);
         let spec = if task.report.revision == revision { Some(wanted) } else { own };
-        let replaced = spec.map(|spec| replaced_secrets(views, spec)).unwrap_or_default();
+        let replaced = spec.map_or_default(|spec| replaced_secrets(views, spec));
         count += usize::from(!replaced.is_empty());
         secrets.extend(replaced);
     }

@@ -20,7 +20,7 @@ use crate::describe::names::service_of;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// A task is judged by the clients of this period.
-const PERIOD: Duration = Duration::from_secs(120);
+const PERIOD: Duration = Duration::from_mins(2);
 const READINGS_MAX: usize = (PERIOD.as_secs() / SCAN_INTERVAL.as_secs()) as usize + 1;
 /// Fewer failed clients may be a port scan.
 const CLIENTS_MIN: u64 = 5;

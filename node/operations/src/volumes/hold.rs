@@ -13,7 +13,7 @@ use crate::cluster::ClusterAccess;
 /// How often the hold is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for the tasks to exit, which includes their stop grace period.
-const STOP_MAX: Duration = Duration::from_secs(60 * 60);
+const STOP_MAX: Duration = Duration::from_hours(1);
 /// The timeout for the node to respond to a message.
 const RESPONSE_MAX: Duration = Duration::from_secs(10);
 

@@ -30,7 +30,7 @@ use crate::drain::is_starting;
 /// How long a failed move waits for its copies to be removed, before it starts the tasks again.
 const CLEANUP_MAX: Duration = Duration::from_secs(10);
 /// How long a move waits for the tasks to run on the destination.
-const START_MAX: Duration = Duration::from_secs(5 * 60);
+const START_MAX: Duration = Duration::from_mins(5);
 /// The minimum time between two progress events of a copy.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Progress events are dropped while this many events wait for the client.
@@ -209,7 +209,7 @@ impl Move {
 
     async fn copy(&self, name: &VolumeName, from: NodeId, plan: &MovePlan) -> Result<(), TransferError> {
         let total = plan.source_copy(name, &self.checked.inventories).and_then(|copy| copy.bytes);
-        let total = total.map(|bytes| format!(" of about {}", size(bytes))).unwrap_or_default();
+        let total = total.map_or_default(|bytes| format!(" of about {}", size(bytes)));
         let mut sent = 0;
         let mut reported: Option<Instant> = None;
 

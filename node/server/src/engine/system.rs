@@ -145,7 +145,7 @@ pub(crate) async fn info(
         discovered_devices: (!discovered.is_empty()).then_some(discovered),
         mem_total: own.map(|own| signed(own.meta.memory_bytes)),
         name: Some(about.name.to_string()),
-        labels: Some(own.map(engine_labels).unwrap_or_default()),
+        labels: Some(own.map_or_default(engine_labels)),
         experimental_build: Some(false),
         server_version: Some(engine_version(&headers)),
         swarm: Some(swarm_block(&views, &node.cluster)),

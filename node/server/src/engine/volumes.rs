@@ -215,7 +215,7 @@ impl From<VolumeError> for ApiError {
 fn not_here(views: &Views, cluster: &ClusterAccess, name: &VolumeName) -> ApiError {
     match views.volumes.get(name).filter(|holder| **holder != cluster.about.id) {
         Some(holder) => {
-            let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
+            let state = waits::state_of(views, holder).map_or_default(|state| format!(", which {state}"));
             let holder = lookup::node_name(views, holder);
             ApiError::Conflict(format!(
                 "volume {name} lives on node {holder}{state}: run the command on that node, or move the volume with \
@@ -245,7 +245,7 @@ fn show(views: &Views, cluster: &ClusterAccess, volume: &Volume) -> ShownVolume 
         created_at: rfc3339(volume.about.created_ms),
         labels: volume.about.labels.clone().into_iter().collect(),
         scope: DRIVER.to_owned(),
-        options: options.map(spec::show_share).unwrap_or_default(),
+        options: options.map_or_default(spec::show_share),
         status: status.map(|status| ("Node".to_owned(), status)).into_iter().collect(),
     }
 }

@@ -98,7 +98,7 @@ fn reject_redacted(spec: &mut Value) -> Result<(), ApiError> {
     containers(spec, &mut |container| is_whole &= !container.contains_key(HIDDEN));
     let text =
         "this spec came from a worker and lacks the fields listed in ContainerSpec.Hidden: read it from a manager";
-    if is_whole { Ok(()) } else { Err(ApiError::BadRequest(text.to_owned())) }
+    is_whole.ok_or_else(|| ApiError::BadRequest(text.to_owned()))
 }
 
 #[cfg(test)]

@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(time("1700000000.000000001"), Some(Some(Duration::new(1_700_000_000, 1))));
         assert_eq!(time("1.5"), Some(Some(Duration::from_millis(1_500))));
         assert_eq!(time("1970-01-01T00:00:02Z"), Some(Some(Duration::from_secs(2))));
-        assert_eq!(time("1970-01-02"), Some(Some(Duration::from_secs(86_400))));
+        assert_eq!(time("1970-01-02"), Some(Some(Duration::from_hours(24))));
         assert_eq!(time("-62135596800"), Some(Some(Duration::ZERO)));
         assert_eq!(time("1.1234567890"), Some(Some(Duration::new(1, 123_456_789))));
         assert_eq!(time(""), Some(None));

@@ -53,7 +53,7 @@ pub(crate) fn split_version(uri: &Uri) -> Result<(ApiVersion, Uri), ApiError> {
         )));
     }
 
-    let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
+    let query = uri.query().map_or_default(|query| format!("?{query}"));
     let path = PathAndQuery::try_from(format!("/{rest}{query}")).map_err(|_| ApiError::NoSuchPath)?;
     Ok((ApiVersion(major, minor), Uri::from(path)))
 }

@@ -101,7 +101,7 @@ impl Draft {
         step.set_author(Some(self.author.clone()));
         step.set_comment(Some(self.comment.clone()));
 
-        let mut history = origin.map(|origin| history::completed(&origin.image)).unwrap_or_default();
+        let mut history = origin.map_or_default(|origin| history::completed(&origin.image));
         history.push(step);
 
         let architecture = match origin {

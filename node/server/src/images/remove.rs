@@ -66,8 +66,8 @@ fn plan_removal(
     let digest = resolve(images, name)?;
     let found = images.list().into_iter().find(|image| image.digest == digest);
     let is_used = found.iter().flat_map(digests).any(|digest| in_use.contains(digest));
-    let id = found.as_ref().map(|image| image.config_digest.to_string()).unwrap_or_default();
-    let references = found.map(|image| image.references).unwrap_or_default();
+    let id = found.as_ref().map_or_default(|image| image.config_digest.to_string());
+    let references = found.map_or_default(|image| image.references);
     let named = name.parse::<Reference>().ok().filter(|reference| references.contains(reference));
     let tags = references.iter().filter(|reference| reference.tag().is_some()).count();
     let is_named = named.is_some();

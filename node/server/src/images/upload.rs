@@ -16,7 +16,7 @@ use crate::http::trace;
 /// Maximum size of an uploaded archive. It equals the store's default limit for a single blob.
 pub(super) const ARCHIVE_BYTES_MAX: u64 = 16 << 30;
 /// Maximum time without data. Clients often pipe in the output of a slow command.
-const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+const PAUSE_MAX: Duration = Duration::from_hours(1);
 
 /// Returns a blocking reader for a body.
 pub(super) fn reader(body: Body) -> impl Read + Send + 'static {

@@ -42,8 +42,8 @@ use backend::NodeBackend;
 
 /// The port on the loopback address. If it is in use, the kernel chooses another port.
 const DEFAULT_PORT: u16 = 7980;
-const VALID_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
-const VALID_MAX: Duration = Duration::from_secs(90 * 86_400);
+const VALID_DEFAULT: Duration = Duration::from_hours(12);
+const VALID_MAX: Duration = Duration::from_hours(90 * 24);
 
 /// The flags of `shoal up` that concern the dashboard.
 #[derive(Clone, Debug)]

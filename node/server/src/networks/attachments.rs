@@ -127,8 +127,8 @@ pub(crate) fn of_container(views: &Views, task: &TaskView) -> BTreeMap<String, E
 
     if !task.report.state.is_final() && has_addresses(views, task) {
         let gateway = views.blocks.get(&task.node).and_then(|block| block.node().v4);
-        addresses.ipv4_gateway = gateway.map(|v4| v4.to_string()).unwrap_or_default();
-        addresses.ipv4_address = task.report.addresses.v4.map(|v4| v4.to_string()).unwrap_or_default();
+        addresses.ipv4_gateway = gateway.map_or_default(|v4| v4.to_string());
+        addresses.ipv4_address = task.report.addresses.v4.map_or_default(|v4| v4.to_string());
         addresses.ipv6_address = task.report.addresses.v6.to_string();
     }
 
@@ -160,7 +160,7 @@ fn endpoint(views: &Views, task: &TaskView) -> EndpointResource {
         name: Some(lookup::container_name(views, task)),
         endpoint_id: Some(task.report.id.to_string()),
         mac_address: Some(String::new()),
-        ipv4_address: Some(with_v4.map(|addresses| with_prefix(views, addresses)).unwrap_or_default()),
-        ipv6_address: Some(addresses.map(|addresses| format!("{}/{PREFIX_V6}", addresses.v6)).unwrap_or_default()),
+        ipv4_address: Some(with_v4.map_or_default(|addresses| with_prefix(views, addresses))),
+        ipv6_address: Some(addresses.map_or_default(|addresses| format!("{}/{PREFIX_V6}", addresses.v6))),
     }
 }

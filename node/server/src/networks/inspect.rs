@@ -86,7 +86,7 @@ fn services(views: &Views, network: &Network) -> BTreeMap<String, ServiceInfo> {
         let running = tasks.filter(|task| task.reachable && task.report.state == TaskState::Running);
 
         let info = ServiceInfo {
-            vip: Some(virtual_addresses.get(&service.id).map(preferred_address).unwrap_or_default()),
+            vip: Some(virtual_addresses.get(&service.id).map_or_default(preferred_address)),
             ports: Some(
                 ports.iter().map(|port| format!("Target: {}, Publish: {}", port.target, port.published)).collect(),
             ),

@@ -92,7 +92,7 @@ fn is_local_network(state: &ApiState, object: &Wanted) -> bool {
 /// Returns the cluster objects in a request's path. For a list, it returns the objects in the filters, because the
 /// Docker CLI looks names up that way.
 fn named_by(path: &str, params: &Params) -> Vec<Wanted> {
-    let mut segments = path.strip_prefix("/shoal").unwrap_or(path).split('/').skip(1);
+    let mut segments = path.trim_prefix("/shoal").split('/').skip(1);
     let kind = match segments.next() {
         Some("services") => ObjectKind::Service,
         Some("tasks") => ObjectKind::Task,

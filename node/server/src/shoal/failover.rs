@@ -13,7 +13,7 @@ use shoal_operations::cluster::ClusterAccess;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 
-const DELAY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const DELAY_MAX: Duration = Duration::from_hours(24);
 
 /// `POST /shoal/failover/now`
 pub async fn take_over(State(cluster): State<ClusterAccess>) -> Result<Json<TakenOver>, ApiError> {

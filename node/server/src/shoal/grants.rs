@@ -190,7 +190,7 @@ fn parse_repository(text: &str) -> Option<String> {
 }
 
 fn parse_domain(text: &str) -> Option<String> {
-    let mut labels = text.strip_prefix("*.").unwrap_or(text).split('.');
+    let mut labels = text.trim_prefix("*.").split('.');
     let is_valid =
         labels.all(|label| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || c == '-'));
     (is_valid && text.len() <= DOMAIN_BYTES_MAX).then(|| text.to_ascii_lowercase())

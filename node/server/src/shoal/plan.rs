@@ -233,8 +233,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         why: if stopped.contains(&one.slot) {
             "it must not run twice, and the remaining nodes would not be a majority".to_owned()
         } else {
-            forecast.why(one).map(|why| explain(views, &one.slot, &why)).unwrap_or_default()
-                + &loss_note(views, one, changes)
+            forecast.why(one).map_or_default(|why| explain(views, &one.slot, &why)) + &loss_note(views, one, changes)
         },
     });
 

@@ -56,7 +56,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
     let overlay = || sources?.overlay.upgrade();
     let paths = match sources.filter(|_| wants_all && node.cluster.check_manager().is_ok()) {
         Some(sources) => paths::of_all_nodes(&sources.queries, &views).await,
-        None => overlay().map(|overlay| paths::local(&about.id, &overlay, &views)).unwrap_or_default(),
+        None => overlay().map_or_default(|overlay| paths::local(&about.id, &overlay, &views)),
     };
 
     let problems = problems::current(&node.cluster, &views);
@@ -85,7 +85,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
         reserved: Reserved::of(&views.inputs, &views.assignments),
         upgrade: upgrade(&views),
         paths,
-        relay: overlay().map(|overlay| paths::relay(&overlay)).unwrap_or_default(),
+        relay: overlay().map_or_default(|overlay| paths::relay(&overlay)),
     })
 }
 

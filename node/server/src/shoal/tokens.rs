@@ -31,7 +31,7 @@ fn seed(node: &MonitoringAccess) -> (String, Option<String>) {
     let views = node.cluster.views();
     let advertised = status::advertised(&views, &node.cluster.about);
     let sources = node.monitoring.member.as_ref();
-    let reports = sources.map(|sources| sources.transport.public_addresses()).unwrap_or_default();
+    let reports = sources.map_or_default(|sources| sources.transport.public_addresses());
 
     // A worker must not be able to send joining nodes elsewhere.
     if let Some((_, public)) = reports.iter().find(|(peer, public)| public.is_reachable && views.is_manager(peer)) {

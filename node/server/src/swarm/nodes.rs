@@ -94,7 +94,7 @@ pub(crate) async fn update(
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
 
-    let before = cluster.views().nodes.get(&id).map(|node| node.spec.clone()).unwrap_or_default();
+    let before = cluster.views().nodes.get(&id).map_or_default(|node| node.spec.clone());
     let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
 
     let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;
@@ -321,7 +321,7 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) 
         Role::Worker => NodeSpecRoleEnum::WORKER,
     };
 
-    let availability = availability(wanted.map(|wanted| wanted.spec.availability).unwrap_or_default());
+    let availability = availability(wanted.map_or_default(|wanted| wanted.spec.availability));
     let labels = wanted.map(|wanted| &wanted.spec.labels);
     Node {
         id: Some(member.id.to_string()),

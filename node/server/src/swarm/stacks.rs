@@ -158,7 +158,7 @@ fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> Result<Rollba
 fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
     let service = views.services.named(name.as_str());
     let current = service.map(|service| views.in_force(service));
-    let tasks = service.map(|service| views.tasks_of(&service.id)).unwrap_or_default();
+    let tasks = service.map_or_default(|service| views.tasks_of(&service.id));
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
     let reversal = undo.reversal(current.as_deref(), TaskState::have_completed(&states));
     let runs_tasks = matches!(&reversal, Reversal::Create(spec) | Reversal::Update(spec) if !spec.mode.is_job());

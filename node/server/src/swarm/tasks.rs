@@ -279,7 +279,7 @@ impl TaskFilter {
     fn task(&self, shown: &TaskWithNetworks, service_name: Option<&str>) -> bool {
         let task = &shown.task;
         let name = format!("{}.{}", service_name.unwrap_or_default(), task.slot.unwrap_or_default());
-        let desired = task.desired_state.map_or(String::new(), |state| word(state).to_owned());
+        let desired = task.desired_state.map_or_default(|state| word(state).to_owned());
         self.filters.any("name", |prefix| name.starts_with(prefix))
             && self.filters.any("desired-state", |state| state.eq_ignore_ascii_case(&desired))
             && self.filters.any("runtime", |runtime| runtime == "container")
@@ -335,7 +335,7 @@ fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) -> D
 
         if revision && filter.node(Some(view.node)) && filter.id(report.id, lookup::unassigned_id(view)) {
             let task = show(views, view, service, created_ms[&report.id]);
-            let networks = service.map(|service| attachments::of_task(views, service, view)).unwrap_or_default();
+            let networks = service.map_or_default(|service| attachments::of_task(views, service, view));
             shown(service, TaskWithNetworks { task, networks, unassigned_id: lookup::unassigned_id(view) });
         }
     }
@@ -487,7 +487,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
         let at = views.assignments.get(&(service.id, slot));
 
-        let earlier = earlier.get(&(service.id, slot)).map(Vec::as_slice).unwrap_or_default();
+        let earlier = earlier.get(&(service.id, slot)).map_or_default(Vec::as_slice);
         let Some(stand_in) = stand_in(service, views.members.iter()) else { continue };
         let unassigned = NextTask::of(service, slot, stand_in, earlier);
         let assignee = at.and_then(|node| views.member(node));

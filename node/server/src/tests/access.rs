@@ -113,7 +113,7 @@ async fn only_administrators_see_passwords_and_tokens() {
             if method == "GET" && needed == AccessRole::Read && path != "/events" {
                 let asked = request(method, &format!("{path}?specs=1&stdout=1&stream=0"));
                 let response = send(&cluster, Credential::Key(key(role)), asked).await;
-                let body = timeout(Duration::from_secs(60), to_bytes(response.into_body(), 1 << 24)).await.expect(path);
+                let body = timeout(Duration::from_mins(1), to_bytes(response.into_body(), 1 << 24)).await.expect(path);
                 seen.push_str(&String::from_utf8_lossy(&body.unwrap_or_default()));
             }
         }

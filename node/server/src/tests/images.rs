@@ -84,7 +84,7 @@ async fn invalid_upload_is_refused_before_it_ends() {
     sender.unbounded_send(Ok(vec![0; 2 << 20])).unwrap();
     let request = Request::post("/images/load?quiet=1").body(Body::from_stream(body)).unwrap();
 
-    let response = tokio::time::timeout(Duration::from_secs(60), router(cluster.handle.clone()).oneshot(request)).await;
+    let response = tokio::time::timeout(Duration::from_mins(1), router(cluster.handle.clone()).oneshot(request)).await;
     assert_eq!(response.unwrap().unwrap().status(), StatusCode::BAD_REQUEST);
     drop(sender);
 }

@@ -1,5 +1,7 @@
 //! Tests the commands for less common configurations. The tests on real nodes cover the default configurations.
 
+use std::assert_matches;
+
 use super::*;
 
 const UFW: &str = "-P INPUT DROP\n-P FORWARD DROP\n-A ufw-before-input -j ufw-user-input\n";
@@ -227,7 +229,7 @@ fn wildcard_never_opens_the_interface_of_another_program() {
     interfaces.add_own("br-web");
 
     let missing = Managed::Ufw(Ufw::parse(UFW, "")).review(&needs(&[]), &interfaces);
-    assert!(matches!(missing, Err(FirewallError::OtherInterface(_))));
+    assert_matches!(missing, Err(FirewallError::OtherInterface(_)));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Checks the handle of the rules thread and, when run as root, the cleanups that changes of the tables cause.
 
+use std::assert_matches;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 
@@ -221,7 +222,7 @@ fn flow_that_is_older_than_the_tables_ends_with_its_task() {
 fn every_service_needs_a_cleanup_if_the_clients_are_unknown() {
     let doubts: [fn(&mut Node); 4] = [
         |node| {
-            node.set_creation_time(Instant::now() + Duration::from_secs(3_600));
+            node.set_creation_time(Instant::now() + Duration::from_hours(1));
             node.pass();
         },
         |node| node.worker.balancing.as_ref().unwrap().loaded.contacted.record_failure(),
@@ -269,7 +270,7 @@ fn late_policy_does_not_cancel_removal() {
     let (firewall, unread, _publish) = idle();
     assert_eq!(firewall.remove().now_or_never(), None);
     firewall.set(policy(&[]));
-    assert!(matches!(*unread.borrow(), Wanted::Removed));
+    assert_matches!(*unread.borrow(), Wanted::Removed);
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl Need {
             (Self::Missing | Self::Stalled(_), _) => Duration::from_secs(4),
             // The hole that one side has punched must still be open when the other side dials.
             (Self::Relayed(_), _) => Duration::from_secs(1 << round.min(4)),
-            (Self::Elsewhere(_), _) => Duration::from_secs(60),
+            (Self::Elsewhere(_), _) => Duration::from_mins(1),
         }
     }
 }

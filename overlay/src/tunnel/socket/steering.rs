@@ -137,7 +137,7 @@ mod tests {
 
         for (shard, socket) in sockets.iter().enumerate() {
             socket.udp.set_nonblocking(false).unwrap();
-            socket.udp.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            socket.udp.set_read_timeout(Some(Duration::from_mins(1))).unwrap();
 
             let [short, long] = packets(&ShardIds::new(shard, SHARDS).generate_cid());
             let channel = vec![(shard as u8) << 4 | 1; 32];

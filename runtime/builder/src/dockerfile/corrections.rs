@@ -209,7 +209,7 @@ impl Corrector<'_> {
     }
 
     fn hide(&mut self, input: &str) {
-        let earlier = self.hidden.map(|checksum| checksum.hex()).unwrap_or_default();
+        let earlier = self.hidden.map_or_default(|checksum| checksum.hex());
         self.hidden = Some(Digest::of(format!("{earlier} {input}").as_bytes()));
     }
 

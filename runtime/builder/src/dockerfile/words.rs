@@ -100,7 +100,7 @@ impl Expander<'_> {
         let operand = self.text(depth + 1)?;
         match operator {
             Some('-') => Ok(value.unwrap_or(operand)),
-            Some('+') => Ok(value.map(|_| operand).unwrap_or_default()),
+            Some('+') => Ok(value.map_or_default(|_| operand)),
             Some('?') => value.ok_or_else(|| format!("{name:.64} is not set: {operand:.200}")),
             _ => Err(format!("the modifier of ${{{name:.64}}} is not supported here: use :-, :+ or :?")),
         }

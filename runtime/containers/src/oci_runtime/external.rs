@@ -81,7 +81,7 @@ fn finish(runtime: &Path, mut command: Command) -> Result<(), Failure> {
         let hint = if error.kind() == io::ErrorKind::NotFound { "; install it or use the native runtime" } else { "" };
         Failure::host(format!("cannot run {}: {error}{hint}", runtime.display()))
     })?;
-    if status.success() { Ok(()) } else { Err(explain(runtime, &last_error())) }
+    status.success().ok_or_else(|| explain(runtime, &last_error()))
 }
 
 /// Returns the last message in the program's log, which has one JSON object per line.

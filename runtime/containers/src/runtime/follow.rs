@@ -254,6 +254,7 @@ pub(super) async fn discard(shim: &ShimCommand, bundle: &Path) -> io::Result<()>
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::net::UnixStream;
 
     use tokio::io::AsyncReadExt;
@@ -272,7 +273,7 @@ mod tests {
         let connection = ShimConnection::from_std(ours).unwrap();
         let process = ShimProcess::new(shim.id().unwrap().cast_signed(), connection).unwrap();
         let created = wait_for_container(process, Path::new("unused"), Duration::from_millis(1)).await;
-        assert!(matches!(created, Err(StartError::Shim(why)) if why.contains("did not respond")));
+        assert_matches!(created, Err(StartError::Shim(why)) if why.contains("did not respond"));
 
         // The pipe closes when the child has exited too.
         timeout(REPLY_TIMEOUT, output.read_to_end(&mut Vec::new())).await.expect("the child was killed").unwrap();

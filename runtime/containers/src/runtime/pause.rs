@@ -124,7 +124,7 @@ impl Handle {
     pub(super) async fn resumed(&self) -> Duration {
         let mut pauses = self.pauses.subscribe();
         // This cannot fail, because the handle owns the sender.
-        pauses.wait_for(|pauses| !pauses.is_paused).await.map_or(Duration::ZERO, |pauses| pauses.total)
+        pauses.wait_for(|pauses| !pauses.is_paused).await.map_or_default(|pauses| pauses.total)
     }
 
     /// Marks the container as paused. Returns `false` if it is already paused.

@@ -121,7 +121,7 @@ fn wait_for_release(freezer: &Freezer, limit: PollTimeout) -> io::Result<()> {
 
     // The cgroup is missing if the container was already exiting when it was frozen.
     let is_frozen = freezer.is_frozen().or_else(|error| ignore_missing(error).map(|()| true))?;
-    if is_frozen { Ok(()) } else { Err(io::Error::other("another program resumed the container")) }
+    is_frozen.ok_or_else(|| io::Error::other("another program resumed the container"))
 }
 
 fn release(freezer: &Freezer) -> io::Result<()> {

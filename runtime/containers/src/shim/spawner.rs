@@ -6,6 +6,7 @@
 //! reports its PID on that socket, and only then receives its [`Assignment`]. The spawner therefore never holds data
 //! or files of a container. It must not use random numbers or hash maps, because all shims would inherit their seeds.
 
+use std::assert_matches;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -80,7 +81,7 @@ fn take_socket() -> io::Result<UnixStream> {
 
 #[expect(unsafe_code, reason = "setting a signal's action is unsafe for handler functions")]
 fn set_child_signal(action: SigHandler) -> io::Result<()> {
-    assert!(matches!(action, SigHandler::SigIgn | SigHandler::SigDfl));
+    assert_matches!(action, SigHandler::SigIgn | SigHandler::SigDfl);
     // SAFETY: The action is not a function.
     unsafe { signal(Signal::SIGCHLD, action) }?;
     Ok(())

@@ -1,5 +1,6 @@
 //! Tests recovery after the daemon, a shim or the host has crashed.
 
+use std::assert_matches;
 use std::ffi::OsString;
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -255,7 +256,7 @@ fn two_daemons_cannot_share_a_directory(lab: &Lab) {
         let runtime = lab.open().await;
         let exe = std::env::current_exe().unwrap();
         let second = Runtime::open(lab.state_dir(), ShimCommand { exe, runtime: None }).await;
-        assert!(matches!(second, Err(RuntimeError::InUse(_))));
+        assert_matches!(second, Err(RuntimeError::InUse(_)));
 
         drop(runtime);
         lab.open().await;

@@ -1,5 +1,6 @@
 //! Tests operations on a running container: exec, statistics, the process list, and following the log.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -94,9 +95,9 @@ fn exec_failures_are_reported(lab: &Lab) {
         assert!(runtime.exec("host", &spec, None).await.unwrap_err().to_string().contains("unable to find user"));
 
         runtime.stop("host", libc::SIGKILL, Duration::from_secs(50)).await.unwrap();
-        assert!(matches!(runtime.exec("host", &shell("true"), None).await, Err(StartError::NotRunning(_))));
+        assert_matches!(runtime.exec("host", &shell("true"), None).await, Err(StartError::NotRunning(_)));
         runtime.remove("host").await.unwrap();
-        assert!(matches!(runtime.exec("host", &shell("true"), None).await, Err(StartError::Missing(_))));
+        assert_matches!(runtime.exec("host", &shell("true"), None).await, Err(StartError::Missing(_)));
     });
 }
 

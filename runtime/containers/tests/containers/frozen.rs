@@ -1,5 +1,6 @@
 //! Stops containers while their node's disk, their share or their whole machine is frozen.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -135,7 +136,7 @@ fn container_runs_until_its_cgroup_is_empty(lab: &Lab) {
 
         drop(runtime);
         let runtime = lab.open().await;
-        assert!(matches!(runtime.status("stuck").unwrap().state, ContainerState::Running { .. }));
+        assert_matches!(runtime.status("stuck").unwrap().state, ContainerState::Running { .. });
         assert_eq!(runtime.stuck(), ["stuck"]);
 
         assert!(share.fsfreeze("--unfreeze"));

@@ -18,7 +18,7 @@ const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nweb:x:1234:1235:web:/home/w
 const GROUP: &str = "root:x:0:\nweb:x:1235:\nlogs:x:1300:web\n";
 
 /// The timeout is generous because the machine may be busy with other tests.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 static LABS: AtomicU32 = AtomicU32::new(0);
 
@@ -103,7 +103,7 @@ impl Lab {
         eventually("processes are gone", || processes_with(top).is_empty());
 
         let containers = self.state_dir().join("containers");
-        let left: Vec<_> = fs::read_dir(containers).map(|entries| entries.flatten().collect()).unwrap_or_default();
+        let left: Vec<_> = fs::read_dir(containers).map_or_default(|entries| entries.flatten().collect());
         assert!(left.is_empty(), "bundles are left: {left:?}");
 
         let cgroups = cgroups_named(self.cgroup_parent.split('/').next().unwrap());

@@ -1,5 +1,6 @@
 //! Tests a container's lifecycle: output, exits, start failures, stopping, limits and removal.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use shoal_containers::{ContainerSpec, ContainerState, FailureKind, Lease, Limits, StartError};
@@ -190,7 +191,7 @@ fn start_error_is_also_in_the_exit(lab: &Lab) {
         let message = runtime.start("exec").await.unwrap_err().to_string();
         let exit = within(runtime.wait("exec")).await.unwrap();
         assert_eq!((exit.code, exit.error), (127, Some(message)));
-        assert!(matches!(runtime.start("exec").await, Err(StartError::NotCreated(_))));
+        assert_matches!(runtime.start("exec").await, Err(StartError::NotCreated(_)));
         runtime.remove("exec").await.unwrap();
     });
 }
@@ -276,10 +277,10 @@ fn duplicate_id_is_rejected(lab: &Lab) {
         let spec = lab.spec("twin", "sleep 1000");
         let (one, two) = tokio::join!(runtime.create(&spec), runtime.create(&spec));
         assert!(one.is_ok() != two.is_ok());
-        assert!(matches!(one.and(two), Err(StartError::Exists(id)) if id == "twin"));
+        assert_matches!(one.and(two), Err(StartError::Exists(id)) if id == "twin");
 
         runtime.remove("twin").await.unwrap();
-        assert!(matches!(runtime.start("twin").await, Err(StartError::Missing(_))));
+        assert_matches!(runtime.start("twin").await, Err(StartError::Missing(_)));
         assert!(runtime.wait("twin").await.is_err());
     });
 }

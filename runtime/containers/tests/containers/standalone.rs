@@ -171,7 +171,7 @@ fn freeze_outlasts_pauses_and_daemons(lab: &Lab) {
 
         runtime.freeze("ice").await.unwrap();
         runtime.signal("ice", libc::SIGUSR1).await.unwrap();
-        runtime.pause(&["ice".to_owned()], Duration::from_secs(60)).await.unwrap().resume().await.unwrap();
+        runtime.pause(&["ice".to_owned()], Duration::from_mins(1)).await.unwrap().resume().await.unwrap();
         drop(runtime);
 
         let runtime = lab.open().await;

@@ -89,7 +89,7 @@ fn annotated_references(descriptor: &OciDescriptor) -> Result<Vec<Reference>, Lo
         return Ok(without_digest(parse_reference(name)?));
     }
     let name = annotation(descriptor, ANNOTATION_REF_NAME).filter(|name| *name != "latest");
-    Ok(name.and_then(|name| name.parse().ok()).map(without_digest).unwrap_or_default())
+    Ok(name.and_then(|name| name.parse().ok()).map_or_default(without_digest))
 }
 
 /// Removes the digest from a name, because the manifest in the archive may differ from the registry's manifest.

@@ -124,6 +124,8 @@ impl LayerPath {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(text: &str) -> LayerPath {
@@ -141,9 +143,9 @@ mod tests {
         assert!(parse("a/..").is_root());
 
         for text in ["..", "../a", "a/../../b", "/..", "a/./../..", "a//../../a"] {
-            assert!(matches!(LayerPath::parse(text.as_bytes(), 8), Err(LayerError::Escape { .. })), "{text}");
+            assert_matches!(LayerPath::parse(text.as_bytes(), 8), Err(LayerError::Escape { .. }), "{text}");
         }
-        assert!(matches!(LayerPath::parse(b"1/2/3/4/5/6/7/8/9", 8), Err(LayerError::Depth { .. })));
+        assert_matches!(LayerPath::parse(b"1/2/3/4/5/6/7/8/9", 8), Err(LayerError::Depth { .. }));
 
         assert_eq!(parse("a/b/c").prefixes().collect::<Vec<_>>(), [parse("a"), parse("a/b"), parse("a/b/c")]);
         assert_eq!(parse("").prefixes().count(), 0);
@@ -159,7 +161,7 @@ mod tests {
         assert_eq!(parse("a/b").marker().unwrap(), None);
 
         for text in [".wh.", ".wh..", "a/.wh...", "a/.wh."] {
-            assert!(matches!(parse(text).marker(), Err(LayerError::Escape { .. })), "{text}");
+            assert_matches!(parse(text).marker(), Err(LayerError::Escape { .. }), "{text}");
         }
     }
 }

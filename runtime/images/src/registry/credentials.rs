@@ -259,6 +259,8 @@ async fn run_helper(helper: &str, program: &Path, server: &str) -> Result<Option
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     async fn found(text: &str, host: &str) -> Result<Option<Login>, CredentialsError> {
@@ -367,11 +369,11 @@ mod tests {
     #[tokio::test]
     async fn broken_files_and_helpers_are_errors() {
         for text in ["", "[]", r#"{"auths":{"x":{"auth":"!"}}}"#, r#"{"auths":{"x":{"auth":"YQ=="}}}"#] {
-            assert!(matches!(found(text, "x").await, Err(CredentialsError::Malformed { .. })), "{text}");
+            assert_matches!(found(text, "x").await, Err(CredentialsError::Malformed { .. }), "{text}");
         }
         for helper in ["../../bin/sh", "does-not-exist", ""] {
             let text = format!(r#"{{"credHelpers":{{"x":"{helper}"}}}}"#);
-            assert!(matches!(found(&text, "x").await, Err(CredentialsError::Helper { .. })), "{text}");
+            assert_matches!(found(&text, "x").await, Err(CredentialsError::Helper { .. }), "{text}");
         }
     }
 }

@@ -39,7 +39,7 @@ fn host_of(entry: &str) -> &str {
 /// Removes the port from `host[:port]`, and the brackets from an IPv6 address.
 fn name_of(host: &str) -> &str {
     let name = host.rsplit_once(':').filter(|_| has_port(host)).map_or(host, |(name, _)| name);
-    name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name)
+    name.strip_circumfix('[', ']').unwrap_or(name)
 }
 
 fn is_loopback(name: &str) -> bool {

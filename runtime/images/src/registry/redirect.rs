@@ -118,6 +118,8 @@ pub(super) fn is_same_origin(first: &Url, second: &Url) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn next(current: &str, location: &str) -> Result<String, SendError> {
@@ -126,8 +128,8 @@ mod tests {
 
     #[test]
     fn redirect_never_leaves_tls() {
-        assert!(matches!(next("https://a.test/", "http://a.test/"), Err(SendError::Downgrade)));
-        assert!(matches!(next("http://a.test/", "file:///blob"), Err(SendError::InvalidLocation)));
+        assert_matches!(next("https://a.test/", "http://a.test/"), Err(SendError::Downgrade));
+        assert_matches!(next("http://a.test/", "file:///blob"), Err(SendError::InvalidLocation));
         assert_eq!(next("https://a.test/v2/", "//b.test/blob").unwrap(), "https://b.test/blob");
         assert_eq!(next("http://a.test/", "https://b.test/").unwrap(), "https://b.test/");
     }

@@ -14,7 +14,7 @@ use reqwest::{
 };
 
 /// The longest delay that is remembered, so that one wrong header cannot block a repository until the next restart.
-const DELAY_MAX: Duration = Duration::from_secs(60 * 60);
+const DELAY_MAX: Duration = Duration::from_hours(1);
 /// Maximum number of delays that are remembered.
 const DELAYS_MAX: usize = 1024;
 

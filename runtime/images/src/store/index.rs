@@ -171,7 +171,7 @@ impl Index {
             }
         }
 
-        self.resolve_id(text.strip_prefix("sha256:").unwrap_or(text))
+        self.resolve_id(text.trim_prefix("sha256:"))
     }
 
     fn resolve_id(&self, prefix: &str) -> Option<Digest> {

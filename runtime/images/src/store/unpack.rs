@@ -284,6 +284,6 @@ mod tests {
         let (sender, unpacked) = mpsc::channel();
         let needing = Arc::clone(&store);
         thread::spawn(move || sender.send(needing.unpack(&digest).is_ok()));
-        assert!(unpacked.recv_timeout(Duration::from_secs(60)).unwrap());
+        assert!(unpacked.recv_timeout(Duration::from_mins(1)).unwrap());
     }
 }

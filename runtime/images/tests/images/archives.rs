@@ -1,5 +1,7 @@
 //! Tests loading valid and invalid archives in every layout.
 
+use std::assert_matches;
+
 use serde_json::json;
 use shoal_images::{Digest, Limits, LoadError, Loaded, TarError};
 use tar::EntryType;
@@ -93,7 +95,7 @@ fn oci_layout_uses_manifest_json_names() {
     // Remove one blob.
     blobs.remove(0);
     let sandbox = Sandbox::new();
-    assert!(matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Missing(_))));
+    assert_matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Missing(_)));
     sandbox.assert_empty();
 }
 
@@ -145,7 +147,7 @@ fn deeply_nested_index_is_rejected() {
 
     let index = serde_json::from_slice(&document).unwrap();
     let sandbox = Sandbox::new();
-    assert!(matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Images { .. })));
+    assert_matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Images { .. }));
     sandbox.assert_empty();
 }
 
@@ -178,7 +180,7 @@ fn wrong_digests_are_rejected() {
     let wrong = |archive: Vec<u8>| {
         let sandbox = Sandbox::new();
         let error = sandbox.store().load(&archive[..]).unwrap_err();
-        assert!(matches!(error, LoadError::Digest { .. }), "{error:?}");
+        assert_matches!(error, LoadError::Digest { .. });
         assert!(error.to_string().starts_with("wrong digest"), "{error}");
         sandbox.assert_empty();
     };
@@ -209,7 +211,7 @@ fn wrong_blob_size_is_rejected() {
     }]});
 
     let sandbox = Sandbox::new();
-    assert!(matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Size { declared: 7, .. })));
+    assert_matches!(sandbox.store().load(&layout(&blobs, &index)[..]), Err(LoadError::Size { declared: 7, .. }));
     sandbox.assert_empty();
 }
 
@@ -227,7 +229,7 @@ fn escaping_paths_are_rejected() {
     for tar in cases {
         let sandbox = Sandbox::new();
         let error = sandbox.store().load(&tar.end()[..]).unwrap_err();
-        assert!(matches!(error, LoadError::Path(_)), "{error:?}");
+        assert_matches!(error, LoadError::Path(_));
         sandbox.assert_empty();
     }
 
@@ -236,7 +238,7 @@ fn escaping_paths_are_rejected() {
         header.set_device_major(1).unwrap();
         header.set_device_minor(3).unwrap();
     });
-    assert!(matches!(sandbox.store().load(&tar.end()[..]), Err(LoadError::Kind(_))));
+    assert_matches!(sandbox.store().load(&tar.end()[..]), Err(LoadError::Kind(_)));
     sandbox.assert_empty();
 }
 
@@ -246,7 +248,7 @@ fn links_cannot_reach_host_files() {
     let table = Tar::new().file("manifest.json", manifest.to_string());
     for tar in [table.clone().symlink("config.json", "etc/passwd"), table.symlink("config.json", "config.json")] {
         let sandbox = Sandbox::new();
-        assert!(matches!(sandbox.store().load(&tar.end()[..]), Err(LoadError::Missing(_))));
+        assert_matches!(sandbox.store().load(&tar.end()[..]), Err(LoadError::Missing(_)));
         sandbox.assert_empty();
     }
 }
@@ -262,13 +264,13 @@ fn oversized_archives_are_rejected() {
     for archive in [huge, bomb, many] {
         let sandbox = Sandbox::new();
         let error = sandbox.store_with(tight.clone()).load(&archive[..]).unwrap_err();
-        assert!(matches!(error, LoadError::Tar(TarError::Size { .. } | TarError::Entries { .. })), "{error:?}");
+        assert_matches!(error, LoadError::Tar(TarError::Size { .. } | TarError::Entries { .. }));
         sandbox.assert_empty();
     }
 
     let long = Tar::new().file("manifest.json", vec![b' '; 2000]).end();
     let sandbox = Sandbox::new();
-    assert!(matches!(sandbox.store_with(tight).load(&long[..]), Err(LoadError::Document { .. })));
+    assert_matches!(sandbox.store_with(tight).load(&long[..]), Err(LoadError::Document { .. }));
     sandbox.assert_empty();
 }
 
@@ -277,15 +279,15 @@ fn non_image_input_is_rejected() {
     let sandbox = Sandbox::new();
     let store = sandbox.store();
 
-    assert!(matches!(store.load(&b""[..]), Err(LoadError::Tar(TarError::NotTar))));
-    assert!(matches!(store.load(&b"hello"[..]), Err(LoadError::Tar(TarError::NotTar))));
-    assert!(matches!(store.load(&vec![b'x'; 4096][..]), Err(LoadError::Tar(TarError::NotTar))));
-    assert!(matches!(store.load(&Tar::new().file("readme", "hi").end()[..]), Err(LoadError::NoImage)));
-    assert!(matches!(store.load(&Tar::new().file("manifest.json", "[]").end()[..]), Err(LoadError::NoImage)));
-    assert!(matches!(store.load(&b"\xfd7zXZ\0"[..]), Err(LoadError::Compression(_))));
-    assert!(matches!(store.load(&[0x28, 0xb5, 0x2f, 0xfd, 0, 0][..]), Err(LoadError::Tar(_))), "truncated zstd");
+    assert_matches!(store.load(&b""[..]), Err(LoadError::Tar(TarError::NotTar)));
+    assert_matches!(store.load(&b"hello"[..]), Err(LoadError::Tar(TarError::NotTar)));
+    assert_matches!(store.load(&vec![b'x'; 4096][..]), Err(LoadError::Tar(TarError::NotTar)));
+    assert_matches!(store.load(&Tar::new().file("readme", "hi").end()[..]), Err(LoadError::NoImage));
+    assert_matches!(store.load(&Tar::new().file("manifest.json", "[]").end()[..]), Err(LoadError::NoImage));
+    assert_matches!(store.load(&b"\xfd7zXZ\0"[..]), Err(LoadError::Compression(_)));
+    assert_matches!(store.load(&[0x28, 0xb5, 0x2f, 0xfd, 0, 0][..]), Err(LoadError::Tar(_)), "truncated zstd");
     let bad_tag = TestImage::plain().docker_save(&["Not A Name"]);
-    assert!(matches!(store.load(&bad_tag[..]), Err(LoadError::Reference { .. })));
+    assert_matches!(store.load(&bad_tag[..]), Err(LoadError::Reference { .. }));
     drop(store);
     sandbox.assert_empty();
 }
@@ -317,6 +319,6 @@ fn save_and_load_round_trip() {
     }
 
     let unknown = from.save(&[(Digest::of(b"?"), None)], &mut Vec::new());
-    assert!(matches!(unknown, Err(shoal_images::SaveError::Store(_))));
+    assert_matches!(unknown, Err(shoal_images::SaveError::Store(_)));
     there.assert_tidy();
 }

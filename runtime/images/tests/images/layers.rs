@@ -1,5 +1,6 @@
 //! Tests unpacking valid and malicious layers.
 
+use std::assert_matches;
 use std::{
     fs,
     os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt},
@@ -206,15 +207,15 @@ fn layers_are_shared_and_deduplicated() {
 #[ignore = "needs root"]
 fn escaping_paths_are_rejected() {
     for path in ["../evil", "a/../../evil", "..", "a/.wh...", ".wh.."] {
-        assert!(matches!(rejected(Tar::new().file(path, "x")), LayerError::Escape { .. }), "{path}");
+        assert_matches!(rejected(Tar::new().file(path, "x")), LayerError::Escape { .. }, "{path}");
     }
 
     for target in ["../outside/canary", "a/../../../../../../../../etc/passwd"] {
-        assert!(matches!(rejected(Tar::new().hard_link("a", target)), LayerError::Escape { .. }), "{target}");
+        assert_matches!(rejected(Tar::new().hard_link("a", target)), LayerError::Escape { .. }, "{target}");
     }
 
     // An absolute target is resolved inside the layer, where it does not exist.
-    assert!(matches!(rejected(Tar::new().hard_link("a", "/etc/passwd")), LayerError::Entry { .. }));
+    assert_matches!(rejected(Tar::new().hard_link("a", "/etc/passwd")), LayerError::Entry { .. });
 }
 
 #[test]
@@ -232,7 +233,7 @@ fn symlinks_cannot_escape_the_layer() {
             assert_eq!(read(layers.unwrap()[0].join("canary")), "overwritten");
         } else {
             // The link's target does not exist inside the layer.
-            assert!(matches!(layers, Err(UnpackError::Layer { source: LayerError::Entry { .. }, .. })), "{layers:?}");
+            assert_matches!(layers, Err(UnpackError::Layer { source: LayerError::Entry { .. }, .. }));
         }
     }
 
@@ -284,7 +285,7 @@ fn symlinks_resolve_inside_the_layer() {
         Tar::new().file("file", "x").file("file/x", "x"),
         Tar::new().symlink("dangling", "nowhere").file("dangling/x", "x"),
     ] {
-        assert!(matches!(rejected(layer), LayerError::Entry { .. }));
+        assert_matches!(rejected(layer), LayerError::Entry { .. });
     }
 }
 
@@ -296,8 +297,8 @@ fn links_cannot_nest_deeper_than_paths() {
     let deep = "d/".repeat(15);
     let mut layer = Tar::new().directory(&deep, 0o755).symlink("s", deep.trim_end_matches('/'));
     layer = layer.directory(&format!("s/{deep}"), 0o755);
-    assert!(matches!(rejected_with(layer, limits.clone()), LayerError::Depth { .. } | LayerError::Entry { .. }));
-    assert!(matches!(rejected_with(Tar::new().directory(&"d/".repeat(21), 0o755), limits), LayerError::Depth { .. }));
+    assert_matches!(rejected_with(layer, limits.clone()), LayerError::Depth { .. } | LayerError::Entry { .. });
+    assert_matches!(rejected_with(Tar::new().directory(&"d/".repeat(21), 0o755), limits), LayerError::Depth { .. });
 }
 
 #[test]
@@ -380,7 +381,7 @@ fn wrong_diff_id_is_rejected() {
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let digest = store.load(&crate::support::layout(&blobs, &index)[..]).unwrap()[0].digest;
-    assert!(matches!(store.unpack(&digest), Err(UnpackError::Layer { source: LayerError::DiffId { .. }, .. })));
+    assert_matches!(store.unpack(&digest), Err(UnpackError::Layer { source: LayerError::DiffId { .. }, .. }));
     assert_eq!(sandbox.layers().len(), 1);
     sandbox.assert_tidy();
 }
@@ -389,7 +390,7 @@ fn wrong_diff_id_is_rejected() {
 fn unknown_image_is_not_unpacked() {
     let sandbox = Sandbox::new();
     let error = sandbox.store().unpack(&Digest::of(b"nothing")).unwrap_err();
-    assert!(matches!(error, UnpackError::Store(StoreError::Incomplete { .. })));
+    assert_matches!(error, UnpackError::Store(StoreError::Incomplete { .. }));
 }
 
 /// A zstd stream can be encoded in many ways, so this test uses layers compressed by `skopeo`.
@@ -432,7 +433,7 @@ fn layers_below_an_invalid_layer_are_kept() {
     let image = TestImage::new([layer("one").end(), layer("two").end(), bad, layer("four").end()]);
 
     let error = store.unpack(&load(&store, &image)).unwrap_err();
-    assert!(matches!(&error, UnpackError::Layer { source: LayerError::Escape { .. }, .. }), "{error:?}");
+    assert_matches!(&error, UnpackError::Layer { source: LayerError::Escape { .. }, .. });
 
     let mut expected: Vec<String> = image.layers[..2].iter().map(|layer| Digest::of(layer).hex()).collect();
     expected.sort();
@@ -459,7 +460,7 @@ fn padding_and_entries_are_optional() {
     let store = other.store();
     store.unpack(&load(&store, &TestImage::new([Vec::new()]))).unwrap();
     let error = store.unpack(&load(&store, &TestImage::new([whole[..515].to_vec()]))).unwrap_err();
-    assert!(matches!(error, UnpackError::Layer { source: LayerError::Tar(TarError::Truncated { .. }), .. }));
+    assert_matches!(error, UnpackError::Layer { source: LayerError::Tar(TarError::Truncated { .. }), .. });
 }
 
 #[test]
@@ -513,15 +514,15 @@ fn sparse_files_are_limited_and_confined() {
     let hole = |tar: Tar, name: &str| {
         tar.pax("GNU.sparse.size", b"600000").pax("GNU.sparse.name", name.as_bytes()).file("placeholder", "")
     };
-    assert!(matches!(rejected(hole(Tar::new(), "../evil")), LayerError::Escape { .. }));
+    assert_matches!(rejected(hole(Tar::new(), "../evil")), LayerError::Escape { .. });
 
     let limits = Limits { layer_bytes_max: 1 << 20, extension_bytes_max: 2048, ..Limits::default() };
     let error = rejected_with(hole(hole(Tar::new(), "a"), "b"), limits.clone());
-    assert!(matches!(error, LayerError::Tar(TarError::Size { .. })), "{error:?}");
+    assert_matches!(error, LayerError::Tar(TarError::Size { .. }));
 
     let endless = Tar::new().pax("GNU.sparse.major", b"1").file("x", format!("999999\n{}", "0\n".repeat(5000)));
     let error = rejected_with(endless, limits);
-    assert!(matches!(error, LayerError::Tar(TarError::Extension { .. })), "{error:?}");
+    assert_matches!(error, LayerError::Tar(TarError::Extension { .. }));
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod pushes;
 mod redirects;
 mod refusals;
 
+use std::assert_matches;
 use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
@@ -157,7 +158,7 @@ async fn pull_by_tag_and_by_digest() {
     assert_eq!(pull(&store, &pinned).await.unwrap().digest, pulled.digest);
 
     let absent = pull(&store, &real.name("team/web:9")).await.unwrap_err();
-    assert!(matches!(absent, RegistryError::NotFound { .. }), "{absent}");
+    assert_matches!(absent, RegistryError::NotFound { .. });
     sandbox.assert_tidy();
 }
 
@@ -203,7 +204,7 @@ async fn host_platform_is_selected() {
     assert!(store.contains_blob(&pulled.digest));
 
     let refused = pull(&store, &real.name("web:foreign-only")).await.unwrap_err();
-    assert!(matches!(&refused, RegistryError::Platform { found, .. } if found.contains(foreign)), "{refused}");
+    assert_matches!(&refused, RegistryError::Platform { found, .. } if found.contains(foreign));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -221,7 +222,7 @@ async fn login_comes_from_file_or_caller() {
 
     let login = |password: &str| Login { username: "anna".into(), password: password.into() };
     let host = real.address.to_string();
-    assert!(matches!(registries().check_login(&host, &login("falsch")).await, Err(RegistryError::Denied { .. })));
+    assert_matches!(registries().check_login(&host, &login("falsch")).await, Err(RegistryError::Denied { .. }));
     registries().check_login(&host, &login("geheim")).await.unwrap();
     assert!(store.list().is_empty());
 
@@ -440,26 +441,26 @@ async fn failing(
 #[tokio::test]
 async fn wrong_sizes_and_digests_are_detected() {
     let (error, requests) = failing(|image, _, _| whole(&image.layer[1..])).await;
-    assert!(matches!(error, RegistryError::Size { .. }), "{error}");
+    assert_matches!(error, RegistryError::Size { .. });
     assert_eq!(requests, 1);
     let longer = |image: &Published| [&image.layer[..], &[0; 5 << 20]].concat();
     let (error, _) = failing(move |image, _, _| whole(&longer(image))).await;
-    assert!(matches!(error, RegistryError::Size { .. }), "{error}");
+    assert_matches!(error, RegistryError::Size { .. });
 
     // These responses have no Content-Length, and are longer or shorter than the manifest declares.
     let (error, _) =
         failing(move |image, _, _| [&b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n"[..], &longer(image)].concat())
             .await;
-    assert!(matches!(error, RegistryError::Size { .. }), "{error}");
+    assert_matches!(error, RegistryError::Size { .. });
     let (error, _) =
         failing(|image, _, _| [&b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n"[..], &image.layer[..9]].concat()).await;
-    assert!(matches!(error, RegistryError::Size { .. }), "{error}");
+    assert_matches!(error, RegistryError::Size { .. });
     let (error, _) = failing(|image, _, _| whole(&vec![1; image.layer.len()])).await;
-    assert!(matches!(error, RegistryError::Digest { .. }), "{error}");
+    assert_matches!(error, RegistryError::Digest { .. });
 
     // A download that keeps failing at the same byte must give up.
     let (error, requests) = failing(|image, _, _| response("200 OK", "", image.layer.len(), b"")).await;
-    assert!(matches!(error, RegistryError::Unreachable { .. }), "{error}");
+    assert_matches!(error, RegistryError::Unreachable { .. });
     assert_eq!(requests, 5);
 }
 
@@ -499,7 +500,7 @@ async fn only_transient_errors_are_retried() {
     // Nothing listens on this port.
     let gone = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
     let error = pull(&Arc::new(Sandbox::new().store()), &format!("{gone}/web:1")).await.unwrap_err();
-    assert!(matches!(error, RegistryError::Unreachable { .. }), "{error}");
+    assert_matches!(error, RegistryError::Unreachable { .. });
 }
 
 #[tokio::test]
@@ -513,7 +514,7 @@ async fn oversized_manifest_is_rejected() {
     let sandbox = Sandbox::new();
     let limits = Limits { document_bytes_max: 1 << 20, ..Limits::default() };
     let error = pull(&Arc::new(sandbox.store_with(limits)), &fake.name("web:1")).await.unwrap_err();
-    assert!(matches!(error, RegistryError::Document(_)), "{error}");
+    assert_matches!(error, RegistryError::Document(_));
     sandbox.assert_empty();
 }
 

@@ -1,5 +1,6 @@
 //! Tests the store: names, IDs, transfers between nodes, pruning, and recovery after a restart.
 
+use std::assert_matches;
 use std::{
     collections::BTreeSet,
     fs,
@@ -51,7 +52,7 @@ fn image_is_fetched_from_another_store() {
     let to = there.store();
     let digest = load(&from, "web:1", "one");
 
-    assert!(matches!(to.register(digest, None), Err(StoreError::Incomplete { missing: 1, .. })));
+    assert_matches!(to.register(digest, None), Err(StoreError::Incomplete { missing: 1, .. }));
     assert_eq!(fetch(&from, &to, &digest), [1, 3]);
     assert_eq!(to.resolve("web:1"), None);
     to.register(digest, Some(reference(&format!("web:1@{digest}")))).unwrap();
@@ -73,7 +74,7 @@ fn invalid_blobs_are_not_stored() {
 
     let mut writer = store.writer(digest, 100).unwrap();
     writer.write_all(b"wrong").unwrap();
-    assert!(matches!(writer.commit(), Err(BlobError::Digest { .. })));
+    assert_matches!(writer.commit(), Err(BlobError::Digest { .. }));
 
     let mut writer = store.writer(digest, 5).unwrap();
     writer.write_all(b"rig").unwrap();
@@ -127,8 +128,8 @@ fn malicious_manifests_are_rejected() {
         let mut writer = store.writer(digest, 1 << 20).unwrap();
         writer.write_all(&bytes).unwrap();
         writer.commit().unwrap();
-        assert!(matches!(store.missing(&digest), Err(StoreError::Document { .. })), "{document}");
-        assert!(matches!(store.register(digest, None), Err(StoreError::Document { .. })));
+        assert_matches!(store.missing(&digest), Err(StoreError::Document { .. }), "{document}");
+        assert_matches!(store.register(digest, None), Err(StoreError::Document { .. }));
         assert!(store.list().is_empty());
     }
 
@@ -141,7 +142,7 @@ fn malicious_manifests_are_rejected() {
         writer.write_all(blob).unwrap();
         writer.commit().unwrap();
     }
-    assert!(matches!(store.register(Digest::of(&bytes), None), Err(StoreError::Document { .. })));
+    assert_matches!(store.register(Digest::of(&bytes), None), Err(StoreError::Document { .. }));
 }
 
 #[test]
@@ -177,8 +178,8 @@ fn images_resolve_by_name_digest_or_prefix() {
 
     assert!(store.untag(&reference("web:1")).unwrap());
     assert!(!store.untag(&reference("web:1")).unwrap());
-    assert!(matches!(store.tag(&Digest::of(b"?"), reference("x")), Err(StoreError::Unknown(_))));
-    assert!(matches!(store.tag(&two, reference(&format!("x@{one}"))), Err(StoreError::Pinned { .. })));
+    assert_matches!(store.tag(&Digest::of(b"?"), reference("x")), Err(StoreError::Unknown(_)));
+    assert_matches!(store.tag(&two, reference(&format!("x@{one}"))), Err(StoreError::Pinned { .. }));
 
     assert!(store.remove(&one).unwrap());
     assert_eq!(store.resolve(&one.to_string()), None);
@@ -189,7 +190,7 @@ fn restart_keeps_images_and_clears_tmp() {
     let sandbox = Sandbox::new();
     let digest = {
         let store = sandbox.store();
-        assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::InUse(_))));
+        assert_matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::InUse(_)));
         load(&store, "web:1", "one")
     };
 
@@ -207,7 +208,7 @@ fn restart_keeps_images_and_clears_tmp() {
     fs::remove_file(sandbox.store_path().join("index.json")).unwrap();
     assert_eq!(sandbox.store().digests(), [digest], "a missing index must not turn the blobs into leftovers");
     fs::write(sandbox.store_path().join("index.json"), r#"{"version":9,"images":[]}"#).unwrap();
-    assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::Index { .. })));
+    assert_matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::Index { .. }));
 }
 
 /// After a power failure, the files of an unpacked layer may be empty. The blobs were synced and are intact.
@@ -372,7 +373,7 @@ impl Read for Pruning {
         let store = Arc::clone(&self.0);
         let (sender, done) = mpsc::channel();
         thread::spawn(move || sender.send(store.prune(&BTreeSet::new()).is_ok()));
-        assert!(done.recv_timeout(Duration::from_secs(60)).unwrap());
+        assert!(done.recv_timeout(Duration::from_mins(1)).unwrap());
         Ok(0)
     }
 }

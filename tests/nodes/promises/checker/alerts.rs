@@ -8,7 +8,7 @@ use crate::promises::history::{Alert, Command, Entry, Event, Request, Role};
 use crate::promises::receiver;
 
 /// An outage of this length must have sent an alert.
-const LONG_OUTAGE: Duration = Duration::from_secs(60);
+const LONG_OUTAGE: Duration = Duration::from_mins(1);
 /// An alert is false if its service has worked for this long. The time beyond the delay is for a busy machine.
 const WORKING_TIME: Duration = receiver::DELAY.saturating_add(Duration::from_secs(20));
 

@@ -95,7 +95,7 @@ impl Destination {
             Err(error) => return Err(error.into()),
         }
 
-        let link = entry.link_name()?.map(|link| link.into_owned()).unwrap_or_default();
+        let link = entry.link_name()?.map_or_default(|link| link.into_owned());
         let private = Mode::RUSR | Mode::WUSR;
         match entry.header().entry_type() {
             EntryType::Regular | EntryType::GNUSparse => {

@@ -31,7 +31,7 @@ pub(super) async fn run(args: &AddArgs, pool: Option<Pool>, output: &mut Output)
     output.note(&format!("Connecting to {}", args.host));
 
     let variables: [(&str, &str); 3] = [
-        ("pool", &pool.map(|pool| pool.to_string()).unwrap_or_default()),
+        ("pool", &pool.map_or_default(|pool| pool.to_string())),
         ("skip_checks", &args.skip_checks.to_string()),
         ("fix_firewall", &args.fix_firewall.to_string()),
     ];

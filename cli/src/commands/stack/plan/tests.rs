@@ -1,5 +1,7 @@
 //! Tests that plan deployments against different sets of existing objects.
 
+use std::assert_matches;
+
 use bollard::models::{
     ObjectVersion, SecretSpec, Service, ServiceUpdateStatus, TaskSpecContainerSpec, TaskSpecContainerSpecSecrets,
 };
@@ -153,8 +155,8 @@ fn deployed_stack_is_left_unchanged() {
     assert!(steps.iter().all(|step| step.change.word() == "keep"), "{:?}", lines(&steps));
     assert_eq!(steps.len(), 6);
     // Only the node can compare the contents of a secret.
-    assert!(matches!(&steps[2].change, Change::CompareData { version: 4, .. }));
-    assert!(matches!(&steps[3].change, Change::Unchanged { .. }));
+    assert_matches!(&steps[2].change, Change::CompareData { version: 4, .. });
+    assert_matches!(&steps[3].change, Change::Unchanged { .. });
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl DottedName {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         let is_label = |label: &str| (1..=NAME_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_allowed);
 
-        let relative = text.strip_suffix('.').unwrap_or(text);
+        let relative = text.trim_suffix('.');
         if !text.contains('.') || relative.len() > BYTES_MAX || !relative.split('.').all(is_label) {
             return Err(DottedNameError { text: text.chars().take(BYTES_MAX).collect() });
         }

@@ -138,7 +138,7 @@ fn parse_host(host: &str) -> Result<String, &'static str> {
 }
 
 fn parse_path(path: &str) -> Result<String, &'static str> {
-    let path = path.strip_suffix('/').unwrap_or(path);
+    let path = path.trim_suffix('/');
     if path.len() > PATH_BYTES_MAX {
         return Err("the path is longer than 256 characters");
     }

@@ -103,7 +103,7 @@ pub struct RestartPolicy {
 }
 
 /// The longest restart delay for a slot whose tasks keep failing.
-pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);
+pub const RESTART_DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// The highest `attempts_max` that is allowed together with a window.
 const ATTEMPTS_IN_WINDOW_MAX: u64 = 1_000;

@@ -118,7 +118,7 @@ impl Catalog {
         // The driver `nvidia` stands for the vendor `nvidia.com`.
         let vendor = request.vendor();
         let is_of_vendor = |id: &&DeviceName| vendor.is_none_or(|vendor| vendor_of(&id.kind) == vendor);
-        let of_vendor = vendor.map(|vendor| format!(" of the vendor {vendor:.64}")).unwrap_or_default();
+        let of_vendor = vendor.map_or_default(|vendor| format!(" of the vendor {vendor:.64}"));
         let mut gpus: Vec<&DeviceName> = self.gpus().into_iter().filter(is_of_vendor).collect();
 
         let names = match request.selection()? {

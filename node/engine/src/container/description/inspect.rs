@@ -79,7 +79,7 @@ impl Description {
 }
 
 fn path_in(directory: Option<&Path>, name: &str) -> String {
-    directory.map(|directory| directory.join(name).display().to_string()).unwrap_or_default()
+    directory.map_or_default(|directory| directory.join(name).display().to_string())
 }
 
 /// Replaces unset options with the values that apply.

@@ -67,7 +67,7 @@ impl Description {
 
     fn status_text(&self) -> String {
         let state = &self.state;
-        let health = state.health.as_ref().map(|health| format!(" ({})", health.status)).unwrap_or_default();
+        let health = state.health.as_ref().map_or_default(|health| format!(" ({})", health.status));
 
         match state.status {
             Status::Created => "Created".to_owned(),

@@ -76,7 +76,7 @@ async fn exec(runtime: &Runtime, key: &str, command: &[String], limit: Duration)
             NO_EXIT_CODE
         }
     };
-    (code, String::from_utf8_lossy(&output).into_owned())
+    (code, String::from_utf8_lossy_owned(output))
 }
 
 /// Waits for a command to exit and returns its exit code. `output` receives stdout, followed by stderr.

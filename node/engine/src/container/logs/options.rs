@@ -69,7 +69,7 @@ impl LogOptions {
             return Ok(Self { storage: LogStorage::Discarded, is_unreadable: true, ..Self::default() });
         }
 
-        let mut unread = Unread(driver.map(|driver| driver.options.clone()).unwrap_or_default());
+        let mut unread = Unread(driver.map_or_default(|driver| driver.options.clone()));
         let server = match name {
             JSON_FILE | "local" => None,
             "journald" => Some(Server::Journald),

@@ -18,7 +18,7 @@ const RFC_2136_REQUIRED: [&str; 3] = ["SERVER", "TSIG_KEY", "TSIG_SECRET"];
 const RFC_2136_OPTIONAL: [&str; 3] = ["PORT", "TSIG_ALGORITHM", "TTL"];
 const NAME_BYTES_MAX: usize = 32;
 const OPTIONS_BYTES_MAX: usize = 16 * 1024;
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// Shorter values are not credentials, and hiding them would garble a message.
 const HIDDEN_BYTES_MIN: usize = 6;
 /// The only variables that the programs get from the daemon.

@@ -15,7 +15,7 @@ const FILES_PER_CLIENT: u64 = 4;
 /// An open port needs one file descriptor, and all ports together may use a quarter of the limit.
 const FILES_PER_PORT: u64 = 4;
 /// Each port logs a rejected client at most once per interval.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The reasons for rejecting a client.
 pub(super) const NOT_ALLOWED: &str = "its network is not listed in the label shoal.allow";

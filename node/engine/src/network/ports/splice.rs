@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 /// The size of the copy buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// TCP keepalive: the idle time before the first probe, and the number of probes before the connection is dropped.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+const KEEPALIVE_IDLE: Duration = Duration::from_mins(1);
 const KEEPALIVE_PROBES: u32 = 4;
 
 thread_local! {

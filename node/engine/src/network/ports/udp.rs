@@ -17,7 +17,7 @@ use super::datagrams::{Datagrams, FlowKey};
 use super::permits::{FULL, NOT_ALLOWED, Permit, PortPermits};
 
 /// A flow is removed after this long without traffic in either direction.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The interval at which idle flows are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of clients per port. A new client evicts the flow that has been idle longest.

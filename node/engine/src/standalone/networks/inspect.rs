@@ -22,7 +22,7 @@ impl Networks {
         }
 
         let Some(run) = &entry.run else { return settings };
-        settings.default_addresses = run.link_to(Some(BRIDGE)).map(show_addresses).unwrap_or_default();
+        settings.default_addresses = run.link_to(Some(BRIDGE)).map_or_default(show_addresses);
         if !run.interfaces.is_empty() {
             settings.ports.extend(run.requested.exposed.iter().map(|port| (port.to_string(), None)));
         }
@@ -42,8 +42,8 @@ impl Networks {
 
             let shown = EndpointResource {
                 name: Some(entry.member.name.clone()),
-                endpoint_id: Some(link.map(|link| link.id.clone()).unwrap_or_default()),
-                mac_address: Some(link.map(|link| mac(link.mac)).unwrap_or_default()),
+                endpoint_id: Some(link.map_or_default(|link| link.id.clone())),
+                mac_address: Some(link.map_or_default(|link| mac(link.mac))),
                 ipv4_address: Some(cidr(true).unwrap_or_default()),
                 ipv6_address: Some(cidr(false).unwrap_or_default()),
             };
@@ -89,7 +89,7 @@ impl Entry {
             aliases.push(short_id);
         }
 
-        let mut addresses = link.map(show_addresses).unwrap_or_default();
+        let mut addresses = link.map_or_default(show_addresses);
         if let (None, Some(chosen)) = (link, endpoint.mac) {
             addresses.mac_address = mac(chosen);
         }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::tasks::{PIECE_BYTES_MAX, SessionInput, SessionOutput};
 
 /// A transfer fails if its client stalls for this long, because it keeps a stopped container from starting.
-const STALL_MAX: Duration = Duration::from_secs(120);
+const STALL_MAX: Duration = Duration::from_mins(2);
 
 pub(super) struct Input {
     /// `None` after the end of the input.

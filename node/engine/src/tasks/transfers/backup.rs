@@ -22,7 +22,7 @@ use crate::volumes::Volumes;
 use crate::volumes::snapshot::{self, PauseNeeded, Snapshot};
 
 /// An export that keeps tasks from starting fails if its client reads nothing for this long.
-pub(super) const STALL_MAX: Duration = Duration::from_secs(120);
+pub(super) const STALL_MAX: Duration = Duration::from_mins(2);
 
 pub(super) async fn volume(
     runtime: &Runtime,

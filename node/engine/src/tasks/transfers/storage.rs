@@ -20,7 +20,7 @@ use crate::volumes::{Volumes, users};
 /// longer.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long a committed hold waits to learn the new location of its volumes.
-const COMMIT_MAX: Duration = Duration::from_secs(60);
+const COMMIT_MAX: Duration = Duration::from_mins(1);
 
 /// Starts an operation and returns its session. `holds` is `None` while the node is not in a cluster.
 pub(in crate::tasks) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, request: StorageRequest) -> Session {
@@ -150,6 +150,8 @@ async fn keep_holding(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use shoal_cluster::intent::model::service::container::Mount;
     use shoal_cluster::{Command, Receipt};
     use tokio::sync::watch;
@@ -213,7 +215,7 @@ mod tests {
             assert!(session.output.is_empty(), "the hold was acknowledged while a task was running");
 
             self.views.send_modify(|views| Arc::make_mut(views).tasks.to_mut().clear());
-            assert!(matches!(session.output.recv().await, Some(SessionOutput::Stdout(_))));
+            assert_matches!(session.output.recv().await, Some(SessionOutput::Stdout(_)));
             session
         }
     }
@@ -231,7 +233,7 @@ mod tests {
         assert!(source.volumes.references.add("container", &data()).is_err());
 
         let refused = source.request().output.recv().await;
-        assert!(matches!(refused, Some(SessionOutput::Stderr(_))), "{refused:?}");
+        assert_matches!(refused, Some(SessionOutput::Stderr(_)));
         assert_eq!(*source.held.borrow(), 1);
 
         drop(session);
@@ -243,7 +245,7 @@ mod tests {
         let mut source = Source::new();
         let mut session = source.hold().await;
         session.input.send(SessionInput::Data(HoldMessage::Commit.bytes())).await.unwrap();
-        assert!(matches!(session.output.recv().await, Some(SessionOutput::Stdout(_))));
+        assert_matches!(session.output.recv().await, Some(SessionOutput::Stdout(_)));
 
         drop(session);
         run_other_tasks().await;

@@ -18,7 +18,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks of a plugin that answers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between two checks of a plugin of another kind, such as a network driver.
-const OTHER_KIND_INTERVAL: Duration = Duration::from_secs(60);
+const OTHER_KIND_INTERVAL: Duration = Duration::from_mins(1);
 /// How long a plugin keeps its reported state while it fails. A restart of the plugin then moves no task, and changing
 /// error messages do not flood the cluster.
 pub(super) const GRACE: Duration = Duration::from_secs(20);

@@ -33,9 +33,8 @@ fn check(path: &Path, plugin: Option<i32>) -> Result<PathBuf, String> {
     }
 
     // If a mount stays inside the plugin's container, the task would write to the empty directory underneath it.
-    let is_mounted_for_plugin = plugin.is_some_and(|pid| {
-        is_mount_point(&Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").unwrap_or(path)))
-    });
+    let is_mounted_for_plugin =
+        plugin.is_some_and(|pid| is_mount_point(&Path::new(&format!("/proc/{pid}/root")).join(path.trim_prefix("/"))));
     if is_mounted_for_plugin && !is_mount_point(&real) {
         return Err(
             "is mounted only in the plugin's container: bind its parent with bind-propagation=rshared".to_owned()

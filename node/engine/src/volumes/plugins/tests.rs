@@ -12,7 +12,7 @@ use super::*;
 
 const FIRST: TaskId = TaskId([1; 16]);
 const SECOND: TaskId = TaskId([2; 16]);
-const PATIENT: Duration = Duration::from_secs(60);
+const PATIENT: Duration = Duration::from_mins(1);
 
 /// A plugin named `fake`. It answers Mount with the contents of the file `answer`, once `gate` is open.
 struct Fake {

@@ -187,7 +187,7 @@ async fn handshake(
         Err(_) => return Err(AdmissionError::Timeout { seed: seed.to_owned() }),
     };
 
-    let found = pinned.found.lock().map(|found| *found).unwrap_or_default();
+    let found = pinned.found.lock().map_or_default(|found| *found);
     Err(match found {
         Some(found) => AdmissionError::OtherCluster {
             seed: seed.to_owned(),

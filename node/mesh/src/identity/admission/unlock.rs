@@ -33,7 +33,7 @@ struct OnlyKey(NodeId);
 impl tls::Verifier for OnlyKey {
     fn verify(&self, leaf: &CertificateDer<'_>, _: &[CertificateDer<'_>], _: UnixTime) -> Result<(), rustls::Error> {
         let is_expected = node_id_of(std::slice::from_ref(leaf)) == Some(self.0);
-        if is_expected { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        is_expected.ok_or_else(|| CertificateError::UnknownIssuer.into())
     }
 }
 

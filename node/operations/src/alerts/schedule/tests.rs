@@ -249,7 +249,7 @@ fn retries_back_off_and_move_to_a_manager_that_gets_through() {
 fn suspended_manager_waits_for_current_records() {
     let mut managers = Managers::new();
     managers.run(true, DELAY_SECONDS);
-    managers.now += Duration::from_secs(600);
+    managers.now += Duration::from_mins(10);
     managers.run(true, TIMEOUT.as_secs());
     assert_eq!(managers.attempts, 0);
 }

@@ -22,7 +22,7 @@ pub(super) struct SavedNode {
 impl SavedNode {
     pub(super) fn of(views: &Views, member: &Member) -> Self {
         let NodeSpec { availability, mut labels } =
-            views.nodes.get(&member.id).map(|node| node.spec.clone()).unwrap_or_default();
+            views.nodes.get(&member.id).map_or_default(|node| node.spec.clone());
         labels.remove(SSH_LABEL);
         Self { name: member.meta.name.to_string(), is_manager: views.is_manager(&member.id), labels, availability }
     }

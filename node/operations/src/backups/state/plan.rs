@@ -201,7 +201,7 @@ impl<'a> Planner<'a> {
         for &node in replacements.values().collect::<BTreeSet<_>>() {
             let name = node_name(self.views, &node);
             let current = self.views.nodes.get(&node);
-            let before = current.map(|current| current.spec.clone()).unwrap_or_default();
+            let before = current.map_or_default(|current| current.spec.clone());
             let mut spec = before.clone();
 
             for old in self.state.nodes.iter().filter(|old| replacements.get(&old.name) == Some(&node)) {

@@ -115,6 +115,6 @@ fn task_fields(node: &ContainerAccess, task: &TaskView) -> Result<TaskFields, Ap
         fields.remove("Name");
     }
 
-    let name = views.member(&task.node).map_or_else(String::new, |member| member.meta.name.to_string());
+    let name = views.member(&task.node).map_or_default(|member| member.meta.name.to_string());
     Ok(TaskFields { task: fields, node: NodeName { id: task.node.to_string(), name } })
 }

@@ -18,7 +18,7 @@ use crate::http::error::{ApiError, abbreviate};
 /// Maximum number of instances. At the limit, exited instances are evicted first, then instances that never started.
 const INSTANCES_MAX: usize = 2_000;
 /// Retention time for instances that have exited or were never started.
-const RETENTION: Duration = Duration::from_secs(5 * 60);
+const RETENTION: Duration = Duration::from_mins(5);
 
 /// The exec instances that clients created through this node.
 #[derive(Debug, Default)]
@@ -192,6 +192,8 @@ fn missing(id: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use serde_json::json;
 
     use super::*;
@@ -213,7 +215,7 @@ mod tests {
         let all = Instances::default();
         let id = all.create(instance()).unwrap();
         assert!(all.take(&id).is_ok());
-        assert!(matches!(all.take(&id), Err(ApiError::Conflict(_))));
+        assert_matches!(all.take(&id), Err(ApiError::Conflict(_)));
 
         all.runs(&id, 7, mpsc::channel(1).0);
         assert_eq!(json!(all.show(&id).unwrap())["Running"], true);

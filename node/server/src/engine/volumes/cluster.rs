@@ -88,7 +88,7 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
         here: id == own,
         lost: !is_up(views, &id),
         bytes: copy.and_then(|copy| copy.bytes),
-        labels: copy.map(|copy| copy.labels.clone()).unwrap_or_default(),
+        labels: copy.map_or_default(|copy| copy.labels.clone()),
         ..ClusterVolume::default()
     };
     let other_copy = |(id, copy): (NodeId, &StoredCopy)| VolumeCopy {

@@ -46,7 +46,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         return None;
     }
 
-    let query: Vec<(String, String)> = Query::try_from_uri(uri).map(|Query(pairs)| pairs).unwrap_or_default();
+    let query: Vec<(String, String)> = Query::try_from_uri(uri).map_or_default(|Query(pairs)| pairs);
     let parameter =
         |name: &str| query.iter().rfind(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value);
     if collection == "backups" {

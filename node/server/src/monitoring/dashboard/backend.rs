@@ -90,7 +90,7 @@ impl Backend for NodeBackend {
     }
 
     fn inventory(&self) -> Inventory {
-        self.manager().map(|node| inventory::of(&node.cluster.views())).unwrap_or_default()
+        self.manager().map_or_default(|node| inventory::of(&node.cluster.views()))
     }
 
     fn request(&self, login: &Login, mut request: Request) -> BoxFuture<'static, Response> {

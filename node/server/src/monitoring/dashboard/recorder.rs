@@ -22,7 +22,7 @@ use super::snapshot;
 
 /// Nodes sample their tasks at the same interval.
 const INTERVAL: Duration = Duration::from_secs(30);
-const INTERVAL_MAX: Duration = Duration::from_secs(480);
+const INTERVAL_MAX: Duration = Duration::from_mins(8);
 /// Each group of this many managers adds one interval, which bounds the rate of queries that a node receives.
 const MANAGERS_PER_INTERVAL: usize = 4;
 /// The wait before the first reading, and while the node is not a manager.
@@ -75,7 +75,7 @@ pub(super) async fn run(backend: NodeBackend, history: History) {
 
 async fn record(queries: &Queries, views: &Views, counters: &mut Counters, history: History) -> std::io::Result<()> {
     let end_ms = now_ms();
-    let elapsed = counters.read_at.replace(Instant::now()).map(|before| before.elapsed()).unwrap_or_default();
+    let elapsed = counters.read_at.replace(Instant::now()).map_or_default(|before| before.elapsed());
     let (usage, traffic) = tokio::join!(read_usage(queries, views), traffic::collect(queries, None));
 
     let mut samples = service_samples(views, &usage);

@@ -68,7 +68,7 @@ async fn parse_provider(cluster: &ClusterAccess, spec: DnsSpec) -> Result<DnsPro
 }
 
 fn parse_domain(text: &str) -> Result<String, ApiError> {
-    let name = text.strip_suffix('.').unwrap_or(text);
+    let name = text.trim_suffix('.');
     if name.len() > DOMAIN_BYTES_MAX || !name.split('.').all(is_label) {
         let text = abbreviate(text);
         return Err(ApiError::BadRequest(format!("invalid domain {text}: use a name such as example.com")));

@@ -26,7 +26,7 @@ use crate::{
 
 const CHUNK_BYTES: u64 = 256 << 10;
 /// Maximum time without progress in an upload. This includes the time that the registry needs to verify a large blob.
-const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A callback that receives the number of bytes that have been sent.
 type OnSent = Arc<dyn Fn(u64) + Send + Sync>;

@@ -1,6 +1,7 @@
 //! Tests that credentials reach only the origin they belong to. Each fake server has its own port, and so its own
 //! origin.
 
+use std::assert_matches;
 use std::{net::SocketAddr, sync::Arc};
 
 use shoal_images::registry::{Login, Pulled, Registries, RegistryConfig, RegistryError};
@@ -140,7 +141,7 @@ async fn login_check_ignores_foreign_challenge() {
     let checked = registries().check_login(&registry.address.to_string(), &login()).await;
 
     assert_anonymous(&other);
-    assert!(matches!(checked, Err(RegistryError::Status { status: 401, .. })), "{checked:?}");
+    assert_matches!(checked, Err(RegistryError::Status { status: 401, .. }));
 }
 
 #[tokio::test]
@@ -213,7 +214,7 @@ async fn at_most_ten_redirects_are_followed() {
     checked.unwrap();
 
     let (checked, registry) = check_with(11).await;
-    assert!(matches!(checked, Err(RegistryError::Unreachable { .. })), "{checked:?}");
+    assert_matches!(checked, Err(RegistryError::Unreachable { .. }));
     assert_eq!(registry.count("/11"), 0);
 }
 

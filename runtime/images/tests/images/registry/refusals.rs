@@ -1,5 +1,6 @@
 //! Tests registries that refuse requests in unusual ways, and registries that ask clients to wait.
 
+use std::assert_matches;
 use std::{net::SocketAddr, sync::Arc};
 
 use shoal_images::{
@@ -114,7 +115,7 @@ async fn token_rate_limit_is_not_a_login_problem() {
 
     for _ in 0..2 {
         let error = registries.resolve(&fake.name("web:1").parse().unwrap(), None).await.unwrap_err();
-        assert!(matches!(error, RegistryError::TooMany { wait: Some(_), .. }), "{error}");
+        assert_matches!(error, RegistryError::TooMany { wait: Some(_), .. });
     }
     assert_eq!(fake.count("/token"), 1);
 }
