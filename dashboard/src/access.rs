@@ -130,15 +130,17 @@ impl Dashboard {
 
     /// Returns the login that a request's cookie belongs to.
     pub(crate) fn login_of(&self, cluster: &str, headers: &HeaderMap) -> Option<Login> {
-        cookies(cluster, headers).iter().find_map(|token| self.valid_login(&id_of(token)))
+        // If the user clicks twice, the browser drops the response with the login's cookie.
+        let tokens = [cookies(cluster, headers), cookies(&format!("{cluster}-link"), headers)].concat();
+        tokens.iter().find_map(|token| self.valid_login(&id_of(token)))
     }
 
     /// Returns a `Set-Cookie` header with which the browser can redeem a link in its next request.
     ///
     /// The value becomes the token of the login. Its random suffix excludes everyone else who has seen the link.
-    pub(crate) fn link_cookie(&self, cluster: &str, token: &str) -> String {
+    pub(crate) fn link_cookie(&self, cluster: &str, token: &str, valid: Duration) -> String {
         let value = format!("{token}.{}", random_token());
-        self.cookie(&format!("{cluster}-link"), &value, LINK_LIFETIME)
+        self.cookie(&format!("{cluster}-link"), &value, valid.max(LINK_LIFETIME))
     }
 
     /// Uses up the link in a request's cookie. Returns the cookie's value and the link's invitation.

@@ -87,7 +87,7 @@ fn welcome(dashboard: &Dashboard, cluster: &str, token: &str, is_signed_in: bool
     match dashboard.links.peek(token, Instant::now(), dashboard.last_revocation()) {
         Some(invitation) => {
             let page = Welcome { is_read_only: invitation.is_read_only };
-            ([(header::SET_COOKIE, dashboard.link_cookie(cluster, token))], page).into_response()
+            ([(header::SET_COOKIE, dashboard.link_cookie(cluster, token, invitation.valid))], page).into_response()
         }
         None if is_signed_in => Redirect::to("/").into_response(),
         None => Notice::signed_out("This link has expired or was already used").into_response(),

@@ -59,11 +59,11 @@ pub(super) fn link_works_once_and_other_sites_are_rejected(fixture: &mut Fixture
     let (link, cookie) = sign_in(office, &[])?;
     ensure!(office.curl(&[&link])?.status == 401, "the link has worked twice");
 
-    let second_link = office.ok(0, &["dashboard", "--no-open"])?;
-    let of_link = cookie_of(&office.curl(&[second_link.trim()])?)?;
-    for status in [200, 401] {
-        let reply = office.curl(&["--header", &of_link, origin])?;
-        ensure!(reply.status == status, "the link's cookie must open exactly one page: {reply:?}");
+    let for_script = office.ok(0, &["dashboard", "--no-open"])?;
+    let saved = cookie_of(&office.curl(&[for_script.trim()])?)?;
+    for path in ["/nodes", "/services"] {
+        let reply = office.curl(&["--header", &saved, &format!("{origin}{path}")])?;
+        ensure!(reply.status == 200, "the link's own cookie does not open {path}: {reply:?}");
     }
 
     for path in
