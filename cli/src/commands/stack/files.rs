@@ -20,7 +20,6 @@ use super::sources::SourceArgs;
 use super::variables::Variables;
 use crate::commands::input;
 use crate::commands::output::Output;
-use crate::remote::session::ssh_host;
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -55,13 +54,9 @@ pub(super) fn read(sources: &SourceArgs, stack: &str, build: bool) -> anyhow::Re
     read_with(&sources.or_default_files()?, stack, build, &check)
 }
 
-/// Has the node validate all services before anything is deployed. A client-only build cannot validate them itself,
-/// and a remote node can run a different release.
+/// Has the node validate all services before anything is deployed. Some checks need the existing services, and
+/// the node can run another release than this client.
 pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::Result<()> {
-    if cfg!(feature = "node") && ssh_host(client).is_none() {
-        return Ok(());
-    }
-
     for spec in &stack.services {
         let name = spec.name.as_deref().unwrap_or_default();
         client.validate_service(spec).await.with_context(|| format!("service {name}"))?;

@@ -1,14 +1,19 @@
-//! Handles `POST /shoal/validate`, which checks a service spec for clients that cannot check it themselves.
+//! Handles `POST /shoal/validate`, which checks a service spec before a deployment changes anything.
 
+use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::ServiceSpec;
+use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::swarm::spec::validate_offline;
+use crate::swarm::spec::validate;
 
 /// Assumes that the spec's networks, secrets and configs exist, because a stack creates them later.
-pub async fn service(Parsed(spec): Parsed<ServiceSpec>) -> Result<StatusCode, ApiError> {
-    validate_offline(&spec)?;
+pub async fn service(
+    State(cluster): State<ClusterAccess>,
+    Parsed(spec): Parsed<ServiceSpec>,
+) -> Result<StatusCode, ApiError> {
+    validate(&cluster.views(), &spec)?;
     Ok(StatusCode::NO_CONTENT)
 }

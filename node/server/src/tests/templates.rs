@@ -38,11 +38,13 @@ async fn new_service_cannot_have_a_template_that_would_stay_unexpanded() {
     let cluster = TestCluster::running();
     for text in [ACTION, "{{.Task.Nope}}", "hunter2{{"] {
         for (field, mount) in mounts(text) {
-            let (status, error) = ask(&cluster, Method::POST, "/services/create", spec(&mount).to_string()).await;
-            let message = error["message"].as_str().unwrap_or_default();
-            assert_eq!(status, StatusCode::BAD_REQUEST, "{mount}: {error}");
-            assert!(message.contains(field) && message.contains("only simple placeholders"), "{message}");
-            assert!(!message.contains("password="), "{message}");
+            for path in ["/shoal/validate", "/services/create"] {
+                let (status, error) = ask(&cluster, Method::POST, path, spec(&mount).to_string()).await;
+                let message = error["message"].as_str().unwrap_or_default();
+                assert_eq!(status, StatusCode::BAD_REQUEST, "{path} {mount}: {error}");
+                assert!(message.contains(field) && message.contains("only simple placeholders"), "{message}");
+                assert!(!message.contains("password="), "{message}");
+            }
         }
     }
 }
@@ -63,7 +65,6 @@ async fn stored_text_can_be_kept_and_restored_but_not_changed() {
         cores.apply(Command::CreateService(accepted(spec(&mount)).unwrap())).unwrap();
         let cluster = TestCluster::with_cores(cores);
 
-        // A deployment validates its services before it knows which of them exist.
         let (status, error) = ask(&cluster, Method::POST, "/shoal/validate", spec(&mount).to_string()).await;
         assert_eq!(status, StatusCode::NO_CONTENT, "{mount}: {error}");
 

@@ -74,9 +74,20 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
 /// # Errors
 /// Returns the error that every node would return.
 pub fn validate_offline(spec: &DockerSpec) -> Result<(), AcceptError> {
+    accept_alone(spec).map(drop)
+}
+
+/// Like [`validate_offline`], and also makes the checks that depend on an existing service with the same name.
+pub(crate) fn validate(views: &shoal_cluster::Views, spec: &DockerSpec) -> Result<(), AcceptError> {
+    let spec = accept_alone(spec)?;
+    let current = views.services.named(spec.name.as_str());
+    super::check_placeholders(views, current.map(|service| &service.id), &spec)
+}
+
+fn accept_alone(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     let spec = accept(&KnownObjects::everything(), spec.clone())?;
     Policy::check(None, &spec)?;
-    Ok(())
+    Ok(spec)
 }
 
 /// Converts only the fields that affect placement: mode, replicas, reservations, constraints and volumes.
