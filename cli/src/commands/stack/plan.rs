@@ -222,7 +222,8 @@ fn network(declared: &Network, stack: &str, existing: &Existing) -> anyhow::Resu
     let Some(found) = existing.networks.get(name) else {
         ensure!(
             !declared.external,
-            "the external network {name} does not exist: create it with `shoal network create {name}`"
+            "the external network {name} does not exist: create it with `shoal network create {name}`, after removing \
+             any local network with that name"
         );
         return Ok(Some(step(ObjectKind::Network, name, Change::CreateNetwork(declared.clone()), "")));
     };
