@@ -247,7 +247,7 @@ fn withheld(
     let label = labels::listens_on_ipv6(&service.spec.labels);
     let mut withheld = Vec::new();
     for (addresses, accepted) in entries {
-        let published = published_families(accepted, label, uses_ipv6);
+        let published = published_families(accepted, label, uses_ipv6 || addresses.v4.is_none());
         withheld.extend(addresses.iter().filter(|address| !published.contains(*address)));
     }
     withheld
@@ -426,6 +426,14 @@ mod tests {
         let mut views = views_with(&[Some(BOTH), Some(BOTH)]);
         views.tasks[1].report.addresses.v4 = None;
         assert_eq!(published(&views), [BOTH, V6]);
+    }
+
+    #[test]
+    fn virtual_address_without_ipv4_is_published() {
+        let views = views_with(&[Some(BOTH)]);
+        let address = Addresses { v4: None, ..views.blocks[&views.members[0].id].host(200) };
+        let withheld = withheld(&views, &views.services[1], Some(address), &HashSet::new());
+        assert!(!withheld.contains(&address.v6.into()), "{withheld:?}");
     }
 
     #[test]
