@@ -93,7 +93,7 @@ impl TrustController {
         let changes_before = ctx.intent.changes();
 
         // The import waits for the first raise, which decides which of the removed managers stay out.
-        if !ctx.config.plans || format_1::is_stored(&ctx.intent) || ctx.is_removed() || ctx.gossip.is_recovering() {
+        if !ctx.config.plans || ctx.intent.is_in_format_1() || ctx.is_removed() || ctx.gossip.is_recovering() {
             return false;
         }
 

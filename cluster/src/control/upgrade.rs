@@ -66,7 +66,7 @@ impl FormatController {
         else {
             return false;
         };
-        if format_1::is_stored(&ctx.intent) {
+        if ctx.intent.is_in_format_1() {
             format_1::readmit_returned(ctx);
         }
 

@@ -94,10 +94,17 @@ impl Intent {
 
     /// Returns the format that a manager has last activated.
     ///
-    /// It is below [`FORMAT_OLDEST`] in a new cluster and in the data of an old cluster, until a manager has raised it.
+    /// It is below [`FORMAT_OLDEST`] in a new cluster and in the data of an old cluster, until a manager raises it.
     /// Earlier releases follow the rules of this format, so they cannot run next to this release during that time.
     pub fn stored_format(&self) -> u16 {
         self.served.formats.raised.unwrap_or(FORMAT_FIRST).max(FORMAT_FIRST)
+    }
+
+    /// Returns `true` if this node has not seen the first raise of the format.
+    ///
+    /// That also applies to a node that is joining, and to a new cluster during its first turn.
+    pub fn is_in_format_1(&self) -> bool {
+        self.stored_format() == FORMAT_FIRST
     }
 
     /// Returns the format that the winning value of a key needs, if this release cannot fully decode that value.

@@ -17,7 +17,6 @@ use crate::io::TrustError;
 use crate::membership::member::{Member, MemberState};
 use crate::signer::vault::{Plain, SecretKey};
 use crate::view::Views;
-use crate::wire::extension::FORMAT_FIRST;
 
 /// The number of bytes after which one check stops re-encrypting. The last secret or config may exceed the limit.
 const REENCRYPT_BYTES_MAX: usize = 1 << 20;
@@ -25,21 +24,14 @@ const REENCRYPT_BYTES_MAX: usize = 1 << 20;
 /// The fixed cost of re-encrypting one secret or config, which counts towards [`REENCRYPT_BYTES_MAX`].
 const REENCRYPT_OVERHEAD_BYTES: usize = 4_096;
 
-/// Returns `true` if this node has not seen the first raise of the format.
-///
-/// That also applies to a node that is joining, and to a new cluster during its first turn.
-pub fn is_stored(intent: &Intent) -> bool {
-    intent.stored_format() == FORMAT_FIRST
-}
-
 /// Rejects a command that needs the role log or a lasting removal, until the cluster has been converted.
 pub(crate) fn check_converted(intent: &Intent) -> Result<(), TrustError> {
-    if is_stored(intent) { Err(TrustError::NoKeys) } else { Ok(()) }
+    if intent.is_in_format_1() { Err(TrustError::NoKeys) } else { Ok(()) }
 }
 
 /// Returns `true` if a node has a removal that the conversion has yet to apply or to cancel.
 pub(crate) fn has_undecided_removal(intent: &Intent, node: &NodeId) -> bool {
-    is_stored(intent) && intent.nodes().get(node).is_some_and(|node| node.removed)
+    intent.is_in_format_1() && intent.nodes().get(node).is_some_and(|node| node.removed)
 }
 
 /// Cancels the removal of nodes that have rejoined since. The first raise would otherwise lock them out.

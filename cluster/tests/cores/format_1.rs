@@ -141,7 +141,7 @@ fn winner_of_two_imports_may_be_lost() {
         world.start(LOSER);
         world.run_until("the first import has finished", |world| is_encrypted_again(world, LOSER));
 
-        // The later import wins. Its manager never meets the other one, and is lost as soon as the worker has the root.
+        // The later import wins. Its manager never meets the other one, and is lost once the worker has the root.
         world.loss_permille = loss_permille;
         world.start(WINNER);
         world.start(WORKER);

@@ -1,7 +1,7 @@
 //! Adapts the previous release's core to the input and output types of the current core.
 //!
-//! Messages and records are plain bytes for both cores. Specs and task orders are converted through JSON, which is also
-//! how a real node stores task orders with its containers. Each core can therefore have fields that the other lacks.
+//! Messages and records are plain bytes for both cores. Specs and task orders are converted through JSON, which is
+//! also how a real node stores task orders with its containers. Each core can thus have fields that the other lacks.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

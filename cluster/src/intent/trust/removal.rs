@@ -16,7 +16,6 @@ use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::node::NodeIntent;
 use crate::intent::{Entry, Intent, served};
-use crate::stored::format_1;
 
 /// The set of removed nodes while the stored format is 1, in which removed nodes could rejoin.
 static NO_NODES: BTreeMap<NodeId, NodeId> = BTreeMap::new();
@@ -104,7 +103,7 @@ fn was_removed_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId)
 impl Intent {
     /// Returns each permanently removed node and the node that removed it. A node that left has removed itself.
     pub fn out(&self) -> &BTreeMap<NodeId, NodeId> {
-        if format_1::is_stored(self) { &NO_NODES } else { &self.served.removals.out }
+        if self.is_in_format_1() { &NO_NODES } else { &self.served.removals.out }
     }
 
     /// Removes a node permanently and clears its spec.

@@ -255,8 +255,8 @@ fn withheld(
 
 /// Returns the families that all names publish for a server that accepts `accepted`. `label` is `shoal.ipv6`.
 ///
-/// A server that accepts both families usually has only an A record, as in Swarm. `getent hosts` prints no IPv4 address
-/// for a name with an AAAA record, and start scripts use it to find their peers.
+/// A server that accepts both families usually has only an A record, as in Swarm. `getent hosts` prints no IPv4
+/// address for a name with an AAAA record, and start scripts use it to find their peers.
 fn published_families(accepted: Families, label: Option<bool>, uses_ipv6: bool) -> Families {
     match label {
         Some(true) => accepted.union(Families::V6),

@@ -1,7 +1,7 @@
 //! Keeps out the members whose release would compute another plan than this release.
 //!
-//! This release follows the rules of [`FORMAT_OLDEST`] whatever format is stored, but earlier releases follow the stored
-//! format. Their hello has no format, so the guard decides by what this node has stored. See
+//! This release follows the rules of [`FORMAT_OLDEST`] whatever format is stored, but earlier releases follow the
+//! stored format. Their hello has no format, so the guard decides by what this node has stored. See
 //! `docs/internals/protocol.md#the-guard`.
 
 use std::collections::BTreeSet;
