@@ -6,14 +6,14 @@ mod rolling;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use shoal_api::status::{NodeBehind, UpgradeStatus};
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 
-use super::machines::health::Cluster;
+use super::machines::health::{Cluster, PATIENCE, POLL_INTERVAL};
 use super::output::Output;
 use super::table::table;
 use crate::remote::host::SshHost;
@@ -50,8 +50,10 @@ pub(super) async fn run(
         return Ok(ExitCode::SUCCESS);
     }
 
-    if args.hold || args.finish {
-        client.hold_format(args.hold).await?;
+    if args.hold {
+        client.hold_format(true).await?;
+    } else if args.finish {
+        finish(client).await?;
     }
 
     let status = client.status().await?;
@@ -59,10 +61,28 @@ pub(super) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Ends the hold, and waits until a manager has activated the format that all nodes support.
+async fn finish(client: &Client) -> anyhow::Result<()> {
+    client.hold_format(false).await?;
+
+    let started = Instant::now();
+    while started.elapsed() < PATIENCE {
+        let upgrade = client.status().await?.upgrade;
+        if upgrade.in_force >= upgrade.possible {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
     let UpgradeStatus { in_force, possible, newest, held, behind, .. } = upgrade;
     let mut lines = vec![format!("Format in force: {in_force}")];
     lines.push(match (behind.is_empty(), *held) {
+        (true, false) if possible > in_force => {
+            format!("All nodes support format {possible}, but no manager has enabled it yet.")
+        }
         (true, false) => "All nodes support this format, and no node supports a newer format.".to_owned(),
         (true, true) => format!(
             "All nodes support format {possible}, but it is held back, so nodes can still be downgraded. Run \
@@ -128,6 +148,12 @@ mod tests {
     fn with_node(in_force: u16, version: &str, format: u16, up: bool) -> UpgradeStatus {
         let behind = vec![NodeBehind { name: "b".to_owned(), version: version.to_owned(), format, up }];
         UpgradeStatus { in_force, possible: format, newest: 19, behind, ..Default::default() }
+    }
+
+    #[test]
+    fn format_that_is_about_to_rise_is_not_called_the_newest() {
+        let upgrade = UpgradeStatus { in_force: 18, possible: 19, newest: 19, ..Default::default() };
+        assert_eq!(lines(&upgrade)[1], "All nodes support format 19, but no manager has enabled it yet.");
     }
 
     #[test]

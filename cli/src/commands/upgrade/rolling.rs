@@ -1,14 +1,12 @@
 //! `shoal upgrade --to` runs `replace.sh` on one machine after another.
 
-use std::time::Instant;
-
 use anyhow::{Context, anyhow, bail, ensure};
 
 use super::UpgradeArgs;
 use super::delay::RaisedDelay;
 use super::requirement::{CannotRoll, Requirement};
 use crate::commands::machines::discovery::{self, Machine};
-use crate::commands::machines::health::{Cluster, PATIENCE, POLL_INTERVAL, Services};
+use crate::commands::machines::health::{Cluster, Services};
 use crate::commands::machines::package::{self, Package};
 use crate::commands::machines::script;
 use crate::commands::output::Output;
@@ -105,12 +103,8 @@ async fn conclude(
     output.line("All nodes run the requested build.")?;
 
     if args.finish {
-        cluster.client.hold_format(false).await?;
-        let started = Instant::now();
-        while status.upgrade.in_force < status.upgrade.possible && started.elapsed() < PATIENCE {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            status = cluster.client.status().await?;
-        }
+        super::finish(&cluster.client).await?;
+        status = cluster.client.status().await?;
     }
     Ok(output.lines(&super::lines(&status.upgrade))?)
 }
