@@ -135,11 +135,6 @@ impl DnsServer {
     }
 
     fn serve(&self, udp: Socket, tcp: Socket) -> io::Result<SocketAddr> {
-        // Sockets that were inherited from an older release do not have this option yet.
-        for socket in [&udp, &tcp] {
-            share_standard_port(socket, socket.local_addr()?.as_socket())?;
-        }
-
         let udp = UdpSocket::from_std(udp.into())?;
         let tcp = TcpListener::from_std(tcp.into())?;
         let bound = udp.local_addr()?;
@@ -334,15 +329,11 @@ fn bind(address: SocketAddr) -> io::Result<(Socket, Socket)> {
     }
 }
 
-/// Lets a service publish port 53 on the addresses that this server does not listen on.
-fn share_standard_port(socket: &Socket, address: Option<SocketAddr>) -> io::Result<()> {
-    socket.set_reuse_port(address.is_some_and(|address| address.port() == 53 && !address.ip().is_unspecified()))
-}
-
 fn socket(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
-    share_standard_port(&socket, Some(address))?;
+    // This lets a service publish port 53 on the addresses that this server does not listen on.
+    socket.set_reuse_port(address.port() == 53 && !address.ip().is_unspecified())?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
