@@ -7,8 +7,8 @@
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     // A byte order mark selects UTF-16 instead.
     let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
-    // DOS programs end a file with Ctrl-Z.
-    let text = text.trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n");
+    // Some tools add a second mark, and DOS programs end a file with Ctrl-Z.
+    let text = text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n");
 
     // UTF-16 without a mark is often valid UTF-8, with a zero byte next to each letter.
     if let Some(line) = line_of('\0', &text) {
@@ -59,6 +59,11 @@ mod tests {
 
     fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(unit).collect()
+    }
+
+    #[test]
+    fn repeated_byte_order_mark_is_dropped() {
+        assert_eq!(decode("\u{feff}\u{feff}A=b".as_bytes()).unwrap(), "A=b");
     }
 
     #[test]
