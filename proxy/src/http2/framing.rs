@@ -181,6 +181,25 @@ mod tests {
         }
     }
 
+    /// The Huffman decoder is unmaintained, and reads input from the internet.
+    #[test]
+    fn arbitrary_huffman_paths_do_not_panic() {
+        let mut state = 1_u64;
+        let mut next_byte = || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 56) as u8
+        };
+
+        let mut changed = 0;
+        for length in (0..64).cycle().take(20_000) {
+            let mut field = vec![0x04, 0x80 | length];
+            field.extend((0..length).map(|_| next_byte()));
+            let frames = connection(TYPE_HEADERS, &field).split_off(PREFACE_BYTES);
+            changed += usize::from(with_encoded_path(&frames[..frames.len() / 2]).is_some());
+        }
+        assert!(changed > 0, "no path was decoded");
+    }
+
     #[test]
     fn lengths_round_trip() {
         for length in 0..=PAYLOAD_BYTES_MAX {
