@@ -2,13 +2,17 @@
 
 use std::process::ExitCode;
 
-use shoal_node::UpArgs;
+use shoal_node::{EarlierRelease, UpArgs};
 
 use crate::commands;
 use crate::demo::whoami;
 
 /// The first argument that a node passes when it starts a container's shim.
 const SHIM: &str = "shim";
+
+/// The exit status after which systemd does not start the daemon again. A node that kept asking its members would
+/// take the next restart of a member for a stop of all nodes, and would then run without them.
+const NEEDS_OPERATOR: u8 = 78;
 
 /// Runs this process as a helper, if its arguments select one.
 pub fn run_helper() -> Option<ExitCode> {
@@ -32,8 +36,16 @@ pub fn run_helper() -> Option<ExitCode> {
 pub fn run(args: UpArgs) -> anyhow::Result<ExitCode> {
     shoal_node::prepare(&args)?;
     let used_waiting_node = commands::enter::run(&args)?;
-    if !used_waiting_node {
-        shoal_node::run(args)?;
+    if used_waiting_node {
+        return Ok(ExitCode::SUCCESS);
     }
-    Ok(ExitCode::SUCCESS)
+
+    match shoal_node::run(args) {
+        Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(error) if error.is::<EarlierRelease>() => {
+            eprintln!("shoal: {error}");
+            Ok(ExitCode::from(NEEDS_OPERATOR))
+        }
+        Err(error) => Err(error),
+    }
 }

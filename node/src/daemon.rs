@@ -41,6 +41,7 @@ pub use self::bootstrap::check_port;
 use self::components::{EarlyServices, Stores};
 use self::dns_cache::LastNames;
 use self::duplicate::RunsElsewhere;
+pub use self::earlier_release::EarlierRelease;
 use self::node::{End, Node};
 pub use self::token::to_join as token_to_join;
 use shoal_engine::executor;

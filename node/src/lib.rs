@@ -7,7 +7,7 @@
 
 mod daemon;
 
-pub use daemon::{UpArgs, check_port, prepare, run, token_to_join};
+pub use daemon::{EarlierRelease, UpArgs, check_port, prepare, run, token_to_join};
 pub use shoal_engine::diagnostics::host::limitations;
 pub use shoal_engine::network::ports::{FINISHER, finisher_main};
 pub use shoal_proxy::process as https_proxy;

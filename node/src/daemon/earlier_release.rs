@@ -31,13 +31,14 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How long a node without state delays its start to learn the cluster's format.
 const LEARN_MAX: Duration = Duration::from_secs(3);
 
+/// A member's release cannot run next to this one. Starting again does not help until an operator has acted.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "node {name} runs an earlier release, and the cluster uses format {format}. Install {PREVIOUS_VERSION} on all \
-     nodes, including this one, and run `shoal upgrade --finish`, or stop shoal on all nodes before you start this \
-     release"
+    "node {name} runs an earlier release, and the cluster uses format {format} as far as this node knows. Install \
+     {PREVIOUS_VERSION} on this node and then on the others, and run `shoal upgrade --finish`, or stop shoal on all \
+     nodes before you start this release"
 )]
-pub(super) struct EarlierRelease {
+pub struct EarlierRelease {
     name: String,
     format: u16,
 }

@@ -153,7 +153,9 @@ fn upgrade_together(site: &mut Site, indices: &[usize]) -> Result<()> {
 fn check_refusal(host: &mut Host) -> Result<()> {
     let status = until("the daemon exits", || host.exit_status()).with_context(|| host.log())?;
     let log = host.log();
-    ensure!(!status.success(), "{log}");
+    let code = status.code().context("a signal has ended the daemon")?;
+    let unit = include_str!("../../../packaging/shoal.service");
+    ensure!(unit.contains(&format!("\nRestartPreventExitStatus={code}\n")), "systemd retries after {status}: {log}");
     ensure!(log.contains(CAUSE) && ADVICE.iter().all(|advice| log.contains(advice)), "{log}");
     Ok(())
 }
