@@ -104,8 +104,8 @@ fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
     for node in behind.iter().filter(|node| !node.up && node.format < *in_force) {
         let NodeBehind { name, version, .. } = node;
         lines.push(format!(
-            "warning: {name} cannot return with {version}, which does not read format {in_force}: upgrade it before \
-             you start it, or run `shoal node rm {name}`"
+            "warning: {name} cannot return with {version}, which does not read format {in_force}: install the \
+             release of the other nodes on it, or run `shoal node rm {name}`"
         ));
     }
     lines.extend(warnings(upgrade));

@@ -58,7 +58,8 @@ fn down(views: &Views, member: &Member) -> Problem {
     let needs_upgrade = views.settled && is_rejected(&views.upgrade, member);
     if needs_upgrade {
         let software = &member.meta.software;
-        cause = format!("{cause} It last ran {software}, and cannot connect until shoal is upgraded on it.");
+        cause =
+            format!("{cause} It last ran {software}, and cannot connect until it runs the same release as this node.");
     }
 
     let start = if needs_upgrade { "Upgrade and start shoal" } else { "Start shoal" };

@@ -118,7 +118,7 @@ mod tests {
             let problems = of_member(&with_formats(stored, [FORMAT, FORMAT, format]), "node-c");
             let [problem] = problems.as_slice() else { panic!("{problems:?}") };
             assert_eq!(problem.kind, ProblemKind::NodeDown);
-            assert_eq!(problem.cause.contains("until shoal is upgraded"), needs_upgrade, "{problem:?}");
+            assert_eq!(problem.cause.contains("until it runs the same release"), needs_upgrade, "{problem:?}");
             assert_eq!(problem.advice.starts_with("Upgrade and start shoal"), needs_upgrade, "{problem:?}");
         }
     }
