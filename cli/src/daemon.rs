@@ -43,7 +43,7 @@ pub fn run(args: UpArgs) -> anyhow::Result<ExitCode> {
     match shoal_node::run(args) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if error.is::<EarlierRelease>() => {
-            eprintln!("shoal: {error}");
+            let _usual_status = commands::report(&error);
             Ok(ExitCode::from(NEEDS_OPERATOR))
         }
         Err(error) => Err(error),
