@@ -68,6 +68,7 @@ impl Site {
         for (number, host) in (1..).zip(&self.nodes.hosts) {
             host.ok(&format!("image load {}", archive.display()))?;
             let options = format!("--name web{number} --constraint node.hostname==node{number} -p 808{number}:80");
+            let options = format!("{options} --label shoal.ipv6=on");
             host.ok(&format!("service create --detach --no-resolve-image {options} web:1 {SERVE}"))?;
             host.ok("network create --driver bridge -o com.docker.network.bridge.name=br-solo named")?;
             host.ok(&format!("run --detach --name solo -p 8090:80 web:1 {SERVE}"))?;
