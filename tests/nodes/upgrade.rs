@@ -93,7 +93,8 @@ pub(crate) fn suites() -> Vec<Suite> {
     let mut suites = vec![
         Suite::new(&format!("upgrade/{}", previous.commit), mixed),
         Suite::new("upgrade/stored", stored::tests()),
-        Suite::new("upgrade/guard", guarded.collect()),
+        // On a busy machine, a restart can take so long that the other nodes replace its tasks.
+        Suite::new("upgrade/guard", guarded.collect()).alone(),
     ];
 
     let to_record = std::env::var(RECORD).unwrap_or_default();
