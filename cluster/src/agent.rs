@@ -25,16 +25,19 @@ use core::time::Duration;
 
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
+use crate::intent::model::home::Home;
 use crate::intent::model::service::container::VolumeName;
 use crate::io::{Event, TaskCommand, TaskEvent, TaskOrder, TaskOutcome};
 use crate::plan::StateRef;
 use crate::reports::attempts::{Attempts, AttemptsKey};
+use crate::reports::host_paths::PathStates;
 use crate::reports::item::Failures;
 use crate::reports::start_failures::{StartFailure, StartFailureKey};
 use crate::reports::task::{TaskReport, TaskState};
 use crate::reports::waits::Waits;
 
 mod absences;
+mod anonymous;
 mod attempts;
 mod block;
 mod constraints;
@@ -44,6 +47,7 @@ mod exclusive;
 mod guard;
 mod handover;
 mod held;
+mod homes;
 mod identity;
 mod jobs;
 mod location;
@@ -66,9 +70,11 @@ mod wait;
 mod withdrawn;
 
 use absences::Absences;
+use anonymous::AnonymousVolumes;
 use block::HostNumbers;
 use containers::Containers;
 use guard::Guard;
+use homes::HostPaths;
 use identity::Position;
 use ports::ServingBases;
 use preparation::Preparation;
@@ -104,6 +110,10 @@ pub enum AgentAction {
     ReportStartFailure(StartFailureKey, Option<StartFailure>),
     /// Report why slots that are assigned to this node start no task.
     ReportWaits(Waits),
+    /// Report what this node has at the host paths that have no home.
+    ReportHostPaths(PathStates),
+    /// Report the services whose slots have changed anonymous volumes on this node.
+    ReportAnonymousData(BTreeSet<ServiceId>),
     /// Report the members that keep going down and returning.
     ReportFlapping(BTreeSet<NodeId>),
     /// Claim the IPv4 block with this number for this node.
@@ -117,6 +127,8 @@ pub enum AgentAction {
     ForgetCompletions(ServiceId),
     /// Claim a volume for this node. The task that starts next creates the volume.
     ClaimVolume(VolumeName),
+    /// Record that a host path has its data on this node, or is shared.
+    ClaimHome(Home),
     /// Notify operators.
     Notify(Event),
 }
@@ -171,6 +183,8 @@ pub struct Agent {
     pub(crate) stopped_slots: BTreeSet<Slot>,
     /// The volumes that no task may use at the moment. See [`held`].
     held_volumes: BTreeSet<VolumeName>,
+    anonymous: AnonymousVolumes,
+    host_paths: HostPaths,
     actions: VecDeque<AgentAction>,
 }
 
@@ -208,6 +222,8 @@ impl Agent {
             waits: Waits::new(),
             stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),
+            anonymous: AnonymousVolumes::default(),
+            host_paths: HostPaths::default(),
             actions: VecDeque::new(),
         }
     }
@@ -259,7 +275,9 @@ impl Agent {
         self.assign_containers(block);
         self.record_completions(cluster);
         self.update_pinned(cluster);
-        let mut goals = Goals::new(cluster);
+        self.watch_anonymous_volumes(cluster);
+        self.watch_host_paths(cluster);
+        let mut goals = Goals::new(cluster, self.anonymous.slots.clone());
 
         // Observe first, because the steps that stop and start tasks read what these steps record.
         self.count_early(cluster, &mut goals);
@@ -320,7 +338,9 @@ impl Agent {
         if !self.tasks.contains_key(&order.id) {
             self.counter += 1;
             let id = order.id;
-            let task = Task::new(&order, self.counter, now.wall_ms);
+            let mut task = Task::new(&order, self.counter, now.wall_ms);
+            // The task may turn out to have exited before the first reconciliation, and its slot must stay here.
+            task.pinned = true;
             self.tasks.insert(id, task);
             self.advance(now, id, state);
         }

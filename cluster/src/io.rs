@@ -27,10 +27,12 @@ pub use versions::VersionError;
 use crate::address::Addresses;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::TaskSpec;
+use crate::intent::model::service::container::VolumeName;
 use crate::knowledge::ClockCheck;
 use crate::name::Name;
 use crate::reports::condition::NodeCondition;
 use crate::reports::containers::ContainerRequest;
+use crate::reports::host_paths::{PathFinding, PathKey};
 use crate::reports::listening::Listeners;
 use crate::reports::origin::Origin;
 use crate::reports::plugins::PluginStates;
@@ -69,8 +71,11 @@ pub enum Input {
     HostAddresses(Vec<IpAddr>),
     /// All volume plugins on this node's host. Each change is sent to all nodes.
     Plugins(PluginStates),
-    /// The services whose running tasks have anonymous volumes on this node. Each change is sent to all nodes.
-    AnonymousData(BTreeSet<ServiceId>),
+    /// All anonymous volumes of slots on this node whose contents differ from their image, even if no task uses them.
+    /// The first such input must precede [`TaskEvent::Recovered`], and a change must precede [`TaskEvent::Ended`].
+    ChangedVolumes(BTreeSet<VolumeName>),
+    /// What this node has at each path in [`HomeChoices::checks`](crate::plan::host_paths::HomeChoices::checks).
+    HostPaths(BTreeMap<PathKey, PathFinding>),
     /// All standalone containers of this node that are on cluster networks. Each change is sent to all nodes.
     Containers(Vec<ContainerRequest>),
     /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.

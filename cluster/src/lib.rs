@@ -296,7 +296,14 @@ impl Cluster {
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Symptoms(symptoms) => ctx.reports.report_symptoms(symptoms),
             Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),
-            Input::AnonymousData(services) => self.stability_controller.anonymous_data = services,
+            Input::ChangedVolumes(names) => {
+                self.task_controller.agent.set_changed_volumes(names);
+                self.task_controller.mark_due();
+            }
+            Input::HostPaths(findings) => {
+                self.task_controller.agent.set_host_paths(findings);
+                self.task_controller.mark_due();
+            }
             Input::Containers(requests) => self.task_controller.set_containers(requests),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);

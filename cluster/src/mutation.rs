@@ -167,8 +167,10 @@ mutations! {
     incidents {
         /// The latest claim of a volume wins, even over an established volume.
         LaterClaimWins,
-        /// Tasks with anonymous volumes are rebalanced.
+        /// A changed anonymous volume does not tie its slot.
         AnonymousDataMoved,
+        /// The home of a host path does not tie its slot.
+        HomesIgnored,
         /// The latest of several concurrent versions of a service wins as a whole.
         LaterServiceWins,
         /// A job's slot starts while its previous task is stopping on another node.

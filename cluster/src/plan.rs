@@ -12,6 +12,7 @@ pub mod backups;
 pub mod canary;
 pub mod certificates;
 pub mod forecast;
+pub mod host_paths;
 pub mod https;
 mod inputs;
 mod locations;
@@ -33,7 +34,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-pub(crate) use self::inputs::{capacity, is_spread_by_force, manages, reserved, stranded};
+pub(crate) use self::inputs::{capacity, is_pinned_by_data, is_spread_by_force, manages, reserved, stranded};
 use self::names::{Names, Owners};
 use self::placement::{Assignments, Binding, Exclusive, Inputs, NodeInput, Placed, ServiceInput};
 use self::plugins::Plugins;

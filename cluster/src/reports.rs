@@ -11,6 +11,7 @@ pub mod condition;
 pub mod containers;
 pub mod effect;
 mod heads;
+pub mod host_paths;
 pub mod item;
 pub mod listening;
 pub mod node;

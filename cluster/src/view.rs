@@ -3,7 +3,6 @@
 mod backups;
 mod changes;
 pub(crate) mod compute;
-mod host_data;
 mod majority;
 mod reported;
 mod running;
@@ -27,8 +26,10 @@ use crate::intent::format::Upgrade;
 use crate::intent::model::backups::Backups;
 use crate::intent::model::canary::Canary;
 use crate::intent::model::certificates::Certificates;
+use crate::intent::model::claims::Claims;
 use crate::intent::model::deployment::Undo;
 use crate::intent::model::history::Kept;
+use crate::intent::model::home::Homes;
 use crate::intent::model::image_tag::ImageTags;
 use crate::intent::model::job::SlotSet;
 use crate::intent::model::monitoring::Monitoring;
@@ -47,6 +48,7 @@ use crate::intent::trust::role_log::Signatory;
 use crate::knowledge::Knowledge;
 use crate::membership::member::{Member, MemberState, Role};
 use crate::name::Name;
+use crate::plan::host_paths::HomeChoices;
 use crate::plan::https::{self, Https};
 use crate::plan::names::Names;
 use crate::plan::placement::{Assignments, Inputs};
@@ -107,8 +109,12 @@ pub struct Views {
     pub assignments: Assignments,
     /// The completed slots of each job.
     pub completed: BTreeMap<ServiceId, SlotSet>,
-    /// The node that stores each named volume.
+    /// The node that stores each named volume, and each anonymous volume that ties its slot.
     pub volumes: BTreeMap<VolumeName, NodeId>,
+    /// The homes of host paths.
+    pub homes: Homes,
+    /// The host paths that have no home yet, and the slots that wait for one.
+    pub home_choices: HomeChoices,
     /// The volumes whose directory has existed on that node.
     pub created_volumes: CreatedVolumes,
     /// The targets, schedules and results of backups.
@@ -259,6 +265,10 @@ pub struct PeerAgreement {
 }
 
 impl Views {
+    pub fn claims(&self) -> Claims<'_> {
+        Claims { volumes: &self.volumes, homes: &self.homes }
+    }
+
     /// Returns the virtual address of each service that has one.
     pub fn virtual_addresses(&self) -> BTreeMap<ServiceId, crate::address::Addresses> {
         crate::plan::virtual_addresses::virtual_addresses(

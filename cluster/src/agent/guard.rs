@@ -91,7 +91,7 @@ impl Agent {
             }
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
             let spec = task_spec(service, task.report.revision).unwrap_or(&service.spec.task);
-            let Some(needs) = service.spec.needs(spec) else { continue };
+            let Some(needs) = service.spec.needs(spec, cluster.intent.claims()) else { continue };
 
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
             if self.meets(needs, cluster, service, task.report.slot) {
@@ -174,10 +174,10 @@ impl Agent {
             .any(|report| report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()))
     }
 
-    /// Returns `true` if the slot needs a volume on this node, which the others give up only with `--force`.
+    /// Returns `true` if the slot needs data on this node, which the others give up only with `--force`.
     pub(super) fn has_own_volume(&self, cluster: StateRef<'_>, service: &Service, slot: u32) -> bool {
         let (_, task) = cluster.intent.effective(service);
-        task.container.volumes_of_slot(slot).any(|name| cluster.intent.volumes().get(&name) == Some(&self.own))
+        cluster.intent.claims().of_slot(service, task, slot).iter().any(|(_, holder)| *holder == self.own)
     }
 
     /// Returns `true` if no other node can start the slot.

@@ -9,6 +9,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use super::Agent;
+use super::reconcile::task_spec;
 use super::task::Task;
 use crate::clock::Now;
 use crate::id::TaskId;
@@ -30,11 +31,14 @@ impl Agent {
         }
 
         let must_stop = |task: &&Task| {
-            let service = &task.report.service;
-            task.report.state < TaskState::Stopping
-                && task.volumes.iter().any(|name| self.held_volumes.contains(name))
-                && cluster.intent.service(service).is_some_and(|service| !service.spec.mode.is_global())
-                && !cluster.intent.is_frozen(service)
+            let Some(service) = cluster.intent.service(&task.report.service) else { return false };
+            let spec = task_spec(service, task.report.revision).unwrap_or(&service.spec.task);
+            let is_held = task.volumes.iter().any(|name| self.held_volumes.contains(name))
+                || self.has_held_anonymous(cluster, service, spec, task.report.slot);
+            is_held
+                && task.report.state < TaskState::Stopping
+                && !service.spec.mode.is_global()
+                && !cluster.intent.is_frozen(&service.id)
         };
         let ids: Vec<TaskId> = self.tasks.values().filter(must_stop).map(|task| task.report.id).collect();
 
@@ -44,9 +48,15 @@ impl Agent {
     }
 
     /// Returns `true` if a slot's next task would mount a held volume.
-    pub(super) fn is_held(&self, service: &Service, task: &TaskSpec, slot: u32) -> bool {
-        !self.held_volumes.is_empty()
-            && !service.spec.mode.is_global()
-            && task.container.volumes_of_slot(slot).any(|name| self.held_volumes.contains(&name))
+    pub(super) fn is_held(&self, cluster: StateRef<'_>, service: &Service, task: &TaskSpec, slot: u32) -> bool {
+        if self.held_volumes.is_empty() || service.spec.mode.is_global() {
+            return false;
+        }
+        task.container.volumes_of_slot(slot).any(|name| self.held_volumes.contains(&name))
+            || self.has_held_anonymous(cluster, service, task, slot)
+    }
+
+    fn has_held_anonymous(&self, cluster: StateRef<'_>, service: &Service, task: &TaskSpec, slot: u32) -> bool {
+        self.held_volumes.iter().any(|name| cluster.intent.claims().uses_anonymous(service, task, slot, name))
     }
 }

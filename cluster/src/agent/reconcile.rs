@@ -270,7 +270,7 @@ impl Agent {
                 let stops = match state {
                     TaskState::Accepted | TaskState::Preparing | TaskState::Starting => true,
                     TaskState::Running if self.keeps_running_tasks(cluster, service, aim, goals) => false,
-                    TaskState::Running if !is_due => false,
+                    TaskState::Running if !is_due || self.home_wait(slot, aim.task).is_some() => false,
                     TaskState::Running => {
                         let succeeded = self.slots.get(&slot).is_some_and(|known| known.is_done_with(aim.revision));
                         let stops_first = !goals.starts_beside(service, slot.1, before);
@@ -281,7 +281,7 @@ impl Agent {
                         {
                             self.prepare(now, cluster, block, slot, aim, goals);
                         }
-                        succeeded || (stops_first && is_prepared)
+                        succeeded || (stops_first && (is_prepared || self.has_started(slot, aim.revision)))
                     }
                     TaskState::Stopping | TaskState::Complete | TaskState::Failed | TaskState::Shutdown => false,
                 };
@@ -292,6 +292,12 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Returns `true` if a task of this revision has its image, and is starting or running in a slot.
+    fn has_started(&self, slot: Slot, revision: u64) -> bool {
+        let mut tasks = self.tasks.values().filter(|task| task.slot() == slot && task.report.revision == revision);
+        tasks.any(|task| matches!(task.report.state, TaskState::Starting | TaskState::Running))
     }
 
     /// Returns `true` if start failures have suspended the update on this node. Empty slots may then fall back to the
@@ -391,9 +397,9 @@ impl Agent {
             return;
         }
 
-        let known = cluster.intent.volumes();
+        let claims = cluster.intent.claims();
         let plugins = Plugins::new(cluster.membership, cluster.reports);
-        let unclaimed = task.container.volumes_of_slot(slot).filter(|name| !known.contains_key(name));
+        let unclaimed = task.container.volumes_of_slot(slot).filter(|name| claims.node_of(name).is_none());
         for name in unclaimed.filter(|name| plugins.is_local(&task.container, name)) {
             let claim = AgentAction::ClaimVolume(name);
             if !self.actions.contains(&claim) {
@@ -443,7 +449,8 @@ impl Agent {
             slot,
             revision: aim.revision,
             addresses: block.host(host),
-            fenced: service.spec.is_fenced() || (self.single_writer.has_peers && service.spec.has_lease(aim.task)),
+            fenced: service.spec.is_fenced()
+                || (self.single_writer.has_peers && service.spec.has_lease(aim.task, cluster.intent.claims())),
             resources,
             origin,
             spec: aim.task.clone(),

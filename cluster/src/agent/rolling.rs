@@ -30,16 +30,19 @@ pub(super) struct Goals<'a> {
     proven: BTreeMap<ServiceId, bool>,
     /// The services whose slots on this node run the base revision while another node tries the target.
     fallen_back: BTreeSet<ServiceId>,
+    /// The slots whose next task on this node would mount an anonymous volume with data.
+    with_anonymous_data: BTreeSet<Slot>,
 }
 
 impl<'a> Goals<'a> {
-    pub(super) fn new(cluster: StateRef<'a>) -> Self {
+    pub(super) fn new(cluster: StateRef<'a>, with_anonymous_data: BTreeSet<Slot>) -> Self {
         Self {
             cluster,
             goals: BTreeMap::new(),
             watermarks: BTreeMap::new(),
             proven: BTreeMap::new(),
             fallen_back: BTreeSet::new(),
+            with_anonymous_data,
         }
     }
 
@@ -92,8 +95,8 @@ impl<'a> Goals<'a> {
     fn is_stranded(&self, service: &Service, slot: u32, base: Aim<'_>) -> bool {
         let cluster = self.cluster;
         let Some(assigned) = cluster.plan.assignments.get(&(service.id, slot)) else { return false };
-        let mut holders =
-            base.task.container.volumes_of_slot(slot).filter_map(|name| cluster.intent.volumes().get(&name));
+        let claims = cluster.intent.claims().of_slot(service, base.task, slot);
+        let mut holders = claims.iter().map(|(_, holder)| holder);
         let Some(holder) = holders.find(|holder| *holder != assigned && !service.spec.mode.is_global()) else {
             return false;
         };
@@ -109,9 +112,12 @@ impl<'a> Goals<'a> {
     }
 
     /// Returns `true` if the slot's new task may start while the old task still runs.
+    ///
+    /// Nobody has asked for two tasks on the same anonymous volume, so its data overrides the order.
     pub(super) fn starts_beside(&mut self, service: &'a Service, slot: u32, before: Option<u64>) -> bool {
         let goal = self.of(service);
         goal.config.order == UpdateOrder::StartFirst
+            && !self.with_anonymous_data.contains(&(service.id, slot))
             && (before == Some(goal.target.revision) || self.reaches(service, slot))
     }
 

@@ -18,7 +18,7 @@ use super::task::Task;
 use super::{Agent, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, ServiceId};
-use crate::intent::model::service::container::Mount;
+use crate::intent::model::service::mounts::MountClass;
 use crate::intent::model::service::writers::Needs;
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::DRAIN;
@@ -118,9 +118,7 @@ pub(super) fn stops_first(service: &Service, goal: &Goal<'_>) -> bool {
         return !mutation::on(Mutation::FenceIgnored);
     }
 
-    service.spec.stops_first()
-        && !mutation::on(Mutation::WritersOverlap)
-        && startable_specs(goal).any(|task| task.container.mounts.iter().any(|mount| holds_data(task, mount)))
+    service.spec.stops_first() && !mutation::on(Mutation::WritersOverlap) && startable_specs(goal).any(may_share_data)
 }
 
 /// Returns the specs that a node may start: the target, and the previous spec until the rollout has completed.
@@ -128,10 +126,10 @@ fn startable_specs<'a>(goal: &Goal<'a>) -> impl Iterator<Item = &'a TaskSpec> + 
     [Some(goal.target), goal.base].into_iter().flatten().map(|aim| aim.task)
 }
 
-/// Returns `true` if a task can write data to the mount that a task on another node might also see. A local volume
-/// exists on one node only, so tasks on two nodes never share it.
-fn holds_data(task: &TaskSpec, mount: &Mount) -> bool {
-    mount.written_path().is_some() || task.is_writable_share(mount)
+/// Returns `true` if a task can write data that a task on another node might also see. A local volume exists on one
+/// node only, but a host path can be on shared storage that shoal does not recognise.
+fn may_share_data(task: &TaskSpec) -> bool {
+    task.container.classified().any(|(_, class)| matches!(class, MountClass::Share(_) | MountClass::HostPath(_)))
 }
 
 /// Returns the longest stop grace period that a task of the service may have.
@@ -220,9 +218,8 @@ impl Agent {
 
         // While an update switches to a volume on another node, only the slots that the rollout has reached can start
         // there.
-        let mut volumes = successor.container.volumes_of_slot(task.report.slot);
-        let lacks_volume =
-            volumes.any(|name| cluster.intent.volumes().get(&name).is_some_and(|holder| holder != new_node));
+        let claims = cluster.intent.claims().of_slot(service, successor, task.report.slot);
+        let lacks_volume = claims.iter().any(|(_, holder)| holder != new_node);
         if lacks_volume && !self.is_evacuating(cluster) {
             return Decision::Keep;
         }
@@ -254,7 +251,7 @@ impl Agent {
             return true;
         }
 
-        let needs = startable_specs(goal).find_map(|task| service.spec.needs(task));
+        let needs = startable_specs(goal).find_map(|task| service.spec.needs(task, cluster.intent.claims()));
         if needs.is_some_and(|needs| self.has_absent_writer(now, cluster, slot, service, goal, needs)) {
             // If the absent node returns, it must confirm its report again.
             self.single_writer.arrive_again(now, slot);

@@ -42,9 +42,9 @@ const STAND_IN_TIME: Duration = Duration::from_secs(20);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Takeover {
     /// The time of the first reconciliation.
-    began: Option<Instant>,
+    pub(super) began: Option<Instant>,
     /// The services that existed at that time.
-    known_at_start: BTreeSet<ServiceId>,
+    pub(super) known_at_start: BTreeSet<ServiceId>,
     /// Whether this daemon has had a majority. Its tasks from before the boot then no longer show what is its own.
     had_majority: bool,
     /// The number of other members that are up, and when it last grew.
@@ -119,7 +119,9 @@ impl Agent {
             let is_witnessed = !cluster.reports.standing(&self.own).is_isolated() && others_up_count > 0;
             if is_witnessed {
                 self.stopped_slots.retain(|(id, _)| {
-                    cluster.intent.service(id).is_some_and(|service| service.spec.needs(&service.spec.task).is_none())
+                    cluster.intent.service(id).is_some_and(|service| {
+                        service.spec.needs(&service.spec.task, cluster.intent.claims()).is_none()
+                    })
                 });
             }
         } else {
@@ -167,7 +169,7 @@ impl Agent {
             || (!delayed.contains(&slot) && self.is_allowed_by_standing(now, cluster, service, slot, task));
 
         // The guard applies to every slot, including a slot that belongs here.
-        let needs = service.spec.needs(task);
+        let needs = service.spec.needs(task, cluster.intent.claims());
         let guard_wait = needs.and_then(|needs| self.guard_wait(needs, cluster, service, slot));
         if is_allowed && guard_wait.is_none() {
             return None;
@@ -202,7 +204,7 @@ impl Agent {
         // Constraints alone prove nothing either, because the other side may run the writer under earlier ones.
         let is_own_writer =
             || is_unclaimed && (self.has_own_volume(cluster, service, slot.1) || self.ran_here_last(slot));
-        if is_guarded && service.spec.needs(task).is_some() && !is_own_writer() {
+        if is_guarded && service.spec.needs(task, cluster.intent.claims()).is_some() && !is_own_writer() {
             return false;
         }
         if is_guarded && !is_unclaimed && service.spec.mode.is_job() {
@@ -235,10 +237,9 @@ impl Agent {
     }
 
     /// Returns `true` if this node has had a task in the slot, and did not hand the slot over.
-    fn ran_here_last(&self, slot: Slot) -> bool {
+    pub(super) fn ran_here_last(&self, slot: Slot) -> bool {
         let tasks = self.tasks.values().filter(|task| task.slot() == slot && !task.is_preparation);
         let last = tasks.max_by_key(|task| task.number);
-        // A task with a host path stays in the history after a shutdown, where it looks as if it had been handed over.
         self.stopped_slots.contains(&slot) || last.is_some_and(|task| task.report.state != TaskState::Shutdown)
     }
 
@@ -342,11 +343,12 @@ fn may_return(cluster: StateRef<'_>, node: &NodeId) -> bool {
     !is_drained && cluster.membership.members().get(node).is_some_and(|member| member.state == MemberState::Down)
 }
 
-/// Returns `true` if a replacement on another node would start without the data of a service's task on a node.
+/// Returns `true` if a replacement on another node would start without the data of a service's task on a node, because
+/// the cluster's format has no claims for that data.
 fn leaves_data(cluster: StateRef<'_>, report: Option<&NodeReport>, id: &ServiceId) -> bool {
     let Some(service) = cluster.intent.service(id).filter(|service| !service.spec.allows_moves()) else { return false };
-    let mut specs = cluster.intent.in_use(service);
-    report.is_some_and(|report| report.anonymous_data.contains(id)) || specs.any(|spec| spec.task.keeps_data_on_host())
+    let is_reported = report.is_some_and(|report| report.anonymous_data.contains(id));
+    plan::is_pinned_by_data(cluster.intent, service) || (is_reported && !cluster.intent.has_homes())
 }
 
 /// Returns `true` if a member that is up lacks a majority too. Other such members may not have been probed yet.
@@ -364,6 +366,6 @@ pub(super) fn is_taken_over(cluster: StateRef<'_>) -> bool {
 /// Returns `true` if no node on the other side of a partition could run a slot that is assigned here.
 fn is_tied_to_this_side(cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) -> bool {
     service.spec.mode.is_global()
-        || task.container.volumes_of_slot(slot).any(|name| cluster.intent.volumes().contains_key(&name))
+        || !cluster.intent.claims().of_slot(service, task, slot).is_empty()
         || !cluster.could_run_on_other_side(&service.id)
 }

@@ -54,11 +54,17 @@ impl Agent {
         if self.awaits_turn_elsewhere(service, slot.1, cluster, goals) {
             return Err(Wait::Turn);
         }
-        if !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task) {
+        if !service.spec.mode.is_global() && self.is_away(cluster, service, slot.1, aim.task) {
             return Err(Wait::VolumeElsewhere);
         }
-        if self.is_held(service, aim.task, slot.1) {
+        if self.is_held(cluster, service, aim.task, slot.1) {
             return Err(Wait::VolumeHeld);
+        }
+        if self.awaits_claim(now, cluster, service, slot, aim.task) {
+            return Err(Wait::VolumeElsewhere);
+        }
+        if let Some(wait) = self.home_wait(slot, aim.task) {
+            return Err(wait);
         }
 
         // This moves the slot to the new revision, and a slot that has moved stays moved.
@@ -100,11 +106,10 @@ impl Agent {
             || (may_evict(aim) && !self.is_prepared(service, slot.1, aim))
     }
 
-    /// Returns `true` if another node holds one of the task's volumes.
-    fn is_away(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> bool {
-        let volumes = cluster.intent.volumes();
-        let is_away = |name| volumes.get(&name).is_some_and(|holder| *holder != self.own);
-        task.container.volumes_of_slot(slot).any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
+    /// Returns `true` if another node has some of the task's data.
+    fn is_away(&self, cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) -> bool {
+        let claims = cluster.intent.claims().of_slot(service, task, slot);
+        claims.iter().any(|(_, holder)| *holder != self.own) && !mutation::on(Mutation::VolumesElsewhere)
     }
 
     /// Brings the slot's restart state up to date. Returns `true` if the restart policy allows a task now.

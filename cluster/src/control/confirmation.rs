@@ -87,7 +87,7 @@ fn runs_writer(ctx: &Context) -> bool {
     let reports = ctx.reports.iter().filter(|(node, _)| ctx.membership.is_up(node));
     let running = reports.flat_map(|(_, report)| report.tasks.values()).filter(|task| task.state == TaskState::Running);
     let mut services = running.filter_map(|task| ctx.intent.service(&task.service));
-    services.any(|service| service.spec.needs(&service.spec.task) == Some(Needs::NoRival))
+    services.any(|service| service.spec.needs(&service.spec.task, ctx.intent.claims()) == Some(Needs::NoRival))
 }
 
 /// Returns the members that are not alive, or whose report has not arrived.

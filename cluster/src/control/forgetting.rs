@@ -11,6 +11,7 @@ use super::{Context, finished};
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
+use crate::intent::model::home::HomeKind;
 use crate::mutation::{self, Mutation};
 
 /// How long a removed node may still run tasks, which their successors must wait for.
@@ -83,7 +84,9 @@ fn forget_reports(ctx: &mut Context, nodes: BTreeSet<NodeId>) {
 
 /// A node that holds a volume stays, so that messages can name the machine that has the data.
 fn forget_members(ctx: &mut Context, nodes: &BTreeSet<NodeId>) {
-    let holders: BTreeSet<NodeId> = ctx.intent.volumes().values().copied().collect();
+    let mut holders: BTreeSet<NodeId> = ctx.intent.volumes().values().copied().collect();
+    let homes = ctx.intent.homes().values().filter(|(_, home)| home.kind != HomeKind::Shared);
+    holders.extend(homes.map(|(node, _)| *node));
     for node in nodes.difference(&holders) {
         ctx.membership.forget(node);
     }

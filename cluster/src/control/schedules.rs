@@ -255,8 +255,10 @@ fn may_start_ticks(ctx: &Context, job: &Service) -> bool {
         Standing::Minority => {
             // The plan ties a job to its volumes only during a run. A global job has its volumes on every node.
             let (_, task) = ctx.intent.effective(job);
-            let mut holders = task.container.volumes().filter_map(|name| ctx.intent.volumes().get(name));
-            let has_volume = holders.any(|holder| cluster.other_side().all(|member| member.id != *holder));
+            let claims = ctx.intent.claims();
+            let homes = claims.unnamed_of_slot(job, task, 0).into_iter().map(|(_, node)| node);
+            let mut holders = task.container.volumes().filter_map(|name| claims.node_of(name)).chain(homes);
+            let has_volume = holders.any(|holder| cluster.other_side().all(|member| member.id != holder));
             (has_volume && !job.spec.mode.is_global())
                 || cluster.other_side().all(|member| !plan::manages(&ctx.intent, member))
                 || !cluster.could_run_on_other_side(&job.id)

@@ -2,13 +2,12 @@
 //!
 //! See `docs/internals/placement.md#stable-and-settled-nodes`.
 
-use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 
 use super::Context;
 use super::absence::Absence;
 use crate::clock::Instant;
-use crate::id::{NodeId, ServiceId};
+use crate::id::NodeId;
 use crate::plan::placement::{Inputs, ServiceInput};
 use crate::reports::stability::Stability;
 
@@ -38,8 +37,6 @@ pub(crate) struct StabilityController {
     may_even_out: bool,
     /// The inputs of placement in the last turn, which at first are the inputs that were restored from disk.
     inputs: Arc<Inputs>,
-    /// The services whose tasks have anonymous volumes on this node.
-    pub(crate) anonymous_data: BTreeSet<ServiceId>,
 }
 
 impl StabilityController {
@@ -57,20 +54,17 @@ impl StabilityController {
             is_minority: false,
             may_even_out: false,
             inputs: ctx.plan.inputs().clone(),
-            anonymous_data: BTreeSet::new(),
         }
     }
 
-    /// Updates the stability and the staying services in this node's report. Returns `true` if either has changed.
+    /// Updates the stability in this node's report. Returns `true` if it has changed.
     ///
     /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
     pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
         self.absence.is_pending |= !self.was_stable && ctx.membership.was_down_before_start();
-        // Reports arrive in order, so no node sees this node as stable without knowing which services must stay.
-        let services_changed = ctx.reports.report_anonymous_data(&self.anonymous_data);
         let is_changed = ctx.is_ready() && self.update_report(ctx, plan_changed);
         self.absence.persist(ctx);
-        is_changed || services_changed
+        is_changed
     }
 
     fn update_report(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {

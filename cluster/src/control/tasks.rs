@@ -145,6 +145,8 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
         }
         AgentAction::ReportStartFailure(key, failure) => ctx.reports.report_start_failure(key, failure),
         AgentAction::ReportWaits(waits) => ctx.reports.report_waits(&waits),
+        AgentAction::ReportHostPaths(states) => ctx.reports.report_host_paths(&states),
+        AgentAction::ReportAnonymousData(services) => ctx.reports.report_anonymous_data(&services),
         AgentAction::ReportFlapping(members) => ctx.reports.report_flapping(members),
         AgentAction::ClaimBlock(number) => {
             let entry = ctx.intent.claim_block(ctx.now.wall_ms, number);
@@ -155,6 +157,10 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
         }
         AgentAction::ClaimVolume(name) => {
             let entry = ctx.intent.claim_volume(ctx.now.wall_ms, &name);
+            ctx.publish(entry);
+        }
+        AgentAction::ClaimHome(home) => {
+            let entry = ctx.intent.claim_home(ctx.now.wall_ms, home);
             ctx.publish(entry);
         }
         AgentAction::Complete(service, revision, slot) => {

@@ -37,14 +37,15 @@ impl VolumeController {
         for (name, claim) in unconfirmed {
             let noticed = *self.noticed.entry(name.clone()).or_insert(ctx.now.mono);
             if confirms(ctx, name, noticed) {
-                due.push((name.clone(), *claim));
+                due.push((name.clone(), claim.clone()));
             }
         }
 
         for (name, claim) in &due {
             match claim {
                 Some(claim) => {
-                    let entry = ctx.intent.write_claim(ctx.now.wall_ms, name, Claim { is_tentative: false, ..*claim });
+                    let entry =
+                        ctx.intent.write_claim(ctx.now.wall_ms, name, &Claim { is_tentative: false, ..claim.clone() });
                     ctx.publish(entry);
                 }
                 None => release(ctx, name),

@@ -16,6 +16,7 @@ use super::model::backups::{BackupSchedule, BackupTarget};
 use super::model::certificates::AcmeSettings;
 use super::model::certificates::zones::Zone;
 use super::model::edits::{self, Editable};
+use super::model::home::HomeKind;
 use super::model::image_tag::ImageTag;
 use super::model::monitoring::Receiver;
 use super::model::node::NodeIntent;
@@ -138,7 +139,10 @@ impl Conflicted {
 /// overrides all other writes to it. The tables that shoal itself writes have their own precedence.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
-        let mut nodes = volume::claims(register).map(|(_, claim)| claim.node);
+        // Any node may find out that a host path is shared.
+        let claims = volume::claims(register).map(|(_, claim)| claim);
+        let local = claims.filter(|claim| claim.home.as_ref().is_none_or(|home| home.kind != HomeKind::Shared));
+        let mut nodes = local.map(|claim| claim.node);
         return nodes.next().is_some_and(|first| nodes.any(|node| node != first));
     }
 

@@ -107,6 +107,11 @@ impl Intent {
         self.stored_format() == FORMAT_FIRST
     }
 
+    /// Returns `true` if an operator keeps the cluster from moving to a newer format.
+    pub(crate) fn is_format_held(&self) -> bool {
+        self.served.formats.held.is_some()
+    }
+
     /// Returns the format that the winning value of a key needs, if this release cannot fully decode that value.
     pub fn needs(&self, key: &Key) -> Option<u16> {
         self.served.formats.needed(key)

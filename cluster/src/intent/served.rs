@@ -14,6 +14,7 @@ use super::model::canary::Phase;
 use super::model::certificates::Certificates;
 use super::model::deployment::Undo;
 use super::model::edits::{self, Merged};
+use super::model::home::Homes;
 use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
 use super::model::monitoring::Monitoring;
@@ -57,6 +58,7 @@ pub(super) struct Served {
     pub(super) node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
     pub(super) removals: Removals,
     volumes: BTreeMap<VolumeName, NodeId>,
+    pub(super) homes: Homes,
     /// The claims and releases that a manager has yet to confirm.
     unconfirmed_volumes: BTreeMap<VolumeName, Option<Claim>>,
     pub(super) created_volumes: CreatedVolumes,
@@ -417,20 +419,29 @@ impl Served {
     fn refresh_volume(&mut self, key: &Key, register: &Register) {
         let Ok(name) = VolumeName::new(&key.name) else { return };
         let best = volume::winner(register).map(|(_, claim)| claim);
-        let best_node = best.map(|claim| claim.node);
+        let best_node = best.as_ref().map(|claim| claim.node);
 
         let all_await_confirmation = volume::claims(register)
             .all(|(version, claim)| (is_by_worker(version) || claim.is_tentative) && Some(claim.node) == best_node);
         if all_await_confirmation && register.winner().is_some() {
-            self.unconfirmed_volumes.insert(name.clone(), best);
+            self.unconfirmed_volumes.insert(name.clone(), best.clone());
         } else {
             self.unconfirmed_volumes.remove(&name);
         }
 
-        match best_node {
-            Some(node) => self.volumes.insert(name, node),
-            None => self.volumes.remove(&name),
-        };
+        self.volumes.remove(&name);
+        if self.homes.contains_key(&name) {
+            Arc::make_mut(&mut self.homes).remove(&name);
+        }
+        match best {
+            Some(Claim { node, home: Some(home), .. }) => {
+                Arc::make_mut(&mut self.homes).insert(name, (node, home));
+            }
+            Some(Claim { node, home: None, .. }) => {
+                self.volumes.insert(name, node);
+            }
+            None => {}
+        }
     }
 
     fn refresh_block(&mut self, key: &Key, register: &Register) {

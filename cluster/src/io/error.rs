@@ -112,6 +112,12 @@ pub enum CommandError {
         .one.0, .one.1, .other.0, .other.1
     )]
     VolumesApart { one: (VolumeName, NodeId), other: (VolumeName, NodeId) },
+    #[error(
+        "all replicas of {service} would run on one node and write to volume {volume}, which corrupts a database: \
+         name the volume {volume}-{{{{.Task.Slot}}}} to give each replica its own, or set the service label \
+         shoal.writers=many if they can share it"
+    )]
+    SecondWriter { service: Name, volume: VolumeName },
     #[error("volume {volume} is in use by service {service}: remove the service or its mount first")]
     VolumeInUse { volume: VolumeName, service: Name },
     /// Docker clients match on this message.

@@ -70,7 +70,7 @@ pub(super) fn mark_not_rebalanced(
 }
 
 fn needs_host(intent: &Intent, service: &Service) -> bool {
-    service.mobility(intent.verdict(service)) == Mobility::NeedsHost
+    service.mobility(intent.verdict(service)) == Mobility::NeedsHost && !is_pinned_by_data(intent, service)
 }
 
 /// Returns `true` while a forced update rebalances a service that needs its hosts. Other services do not have to move
@@ -173,8 +173,6 @@ pub(super) fn service_input(
     mut exclusive: Exclusive,
 ) -> ServiceInput {
     let placement = &spec.placement;
-    // Two tasks on one node cannot both bind the same host port.
-    let is_one_per_node = spec.endpoint.is_on_hosts();
 
     exclusive.resources.clone_from(&spec.task.container.generic_resources);
     let mut devices = spec.task.shared_devices();
@@ -205,7 +203,7 @@ pub(super) fn service_input(
         platforms: spec.platforms(),
         devices,
         spread: placement.spread.clone(),
-        replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
+        replicas_per_node_max: spec.replicas_per_node_max(),
         pinned,
         moves_max: super::locations::moves_max(intent, service).filter(|_| !pinned),
         not_rebalanced: false,
@@ -230,9 +228,12 @@ pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
 
 /// Returns `true` if a service's label or its data pin its slots.
 fn is_pinned(intent: &Intent, service: &Service) -> bool {
-    let leaves_data = service.mobility(intent.verdict(service)) == Mobility::LeavesData;
-    let keeps_data = leaves_data && !mutation::on(Mutation::AnonymousDataMoved);
-    (service.spec.is_pinned() || keeps_data) && !mutation::on(Mutation::RebalanceForced)
+    (service.spec.is_pinned() || is_pinned_by_data(intent, service)) && !mutation::on(Mutation::RebalanceForced)
+}
+
+/// Returns `true` if the slots have data for which the cluster's format has no claims.
+pub(crate) fn is_pinned_by_data(intent: &Intent, service: &Service) -> bool {
+    !intent.has_homes() && service.is_pinned_in_format_18(intent.verdict(service))
 }
 
 pub(super) fn node_input(member: &Member, intent: &Intent) -> NodeInput {

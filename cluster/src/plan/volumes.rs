@@ -1,25 +1,29 @@
-//! Restricts the placement of services that mount named volumes.
+//! Restricts the placement of services that have volumes, or host paths with homes.
 //!
 //! A volume's data is on one node, so its tasks either run on that node or wait. If a volume does not exist yet, one
 //! task creates it before the other tasks start. During a rollout, the volumes of both revisions are considered. See
 //! `docs/internals/placement.md#volumes`.
 
+mod makers;
 mod slots;
 
 use alloc::borrow::Cow;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use self::makers::Makers;
 pub use self::slots::SlotAffinities;
 use super::placement::{NodeInput, ServiceInput};
 use super::plugins::Plugins;
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::constraint::Constraint;
+use crate::intent::model::home::HomeKind;
 use crate::intent::model::service::container::{ContainerOptions, VolumeName};
-use crate::intent::model::service::{Mode, Service, ServiceSpec};
+use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
 use crate::intent::{Feature, Intent};
 use crate::mutation::{self, Mutation};
+use crate::name::Name;
 
 /// The restriction that volumes put on the placement of a service, or of a slot that has its own volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,9 +45,6 @@ pub enum VolumeAffinity {
     /// Two volumes are on different nodes, so the service cannot run.
     Conflict { one: (VolumeName, NodeId), other: (VolumeName, NodeId) },
 }
-
-/// The service that creates each volume that does not exist yet.
-type Makers = BTreeMap<VolumeName, ServiceId>;
 
 /// The affinities of all services and slots. Global services have none, because each of their tasks stays on its node
 /// and uses that node's volumes.
@@ -80,43 +81,24 @@ impl Affinities {
         let mut makers = Makers::new();
         let mut without_node = Vec::new();
         let mut with_slot_volumes = Vec::new();
-        // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
-        let is_affected = |service: &&Service| {
-            !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() && mounts_volumes(service)
-        };
 
         // First handle the services that an existing volume ties to a node. They create new volumes first.
-        for service in intent.services_with(Feature::Mounts).filter(is_affected) {
-            let container = tied(&intent.effective(service).1.container);
-            if container.volumes().next().is_some() {
-                let Some(affinity) = existing_affinity(intent, service, &container, &mut makers) else {
-                    without_node.push((service, container));
+        for mounter in mounters(intent, &tied) {
+            if mounter.container.volumes().next().is_some() {
+                let Some(affinity) = existing_affinity(intent, &mounter, &mut makers) else {
+                    without_node.push(mounter);
                     continue;
                 };
-                services.insert(service.id, affinity);
+                services.insert(mounter.service.id, affinity);
             }
-            if container.has_slot_volumes() {
-                with_slot_volumes.push((service, container));
+            if mounter.has_own_volumes() {
+                with_slot_volumes.push(mounter);
             }
         }
 
         // Slots create their own volumes before other services do, so that the slots are spread over the nodes.
         let slots = slots::affinities(intent, &with_slot_volumes, &mut makers);
-
-        // Then handle the services whose volumes are all new. In order of name, each either creates them or waits.
-        for (service, container) in without_node {
-            let volumes = || container.volumes_of_slot(service.spec.slot_numbers().start);
-            let taken = volumes().find_map(|name| makers.get(&name).map(|maker| (name, *maker)));
-            let affinity = match (taken, volumes().next()) {
-                (Some((volume, maker)), _) => VolumeAffinity::Waits { volume, maker },
-                (None, Some(volume)) => {
-                    makers.extend(volumes().map(|name| (name, service.id)));
-                    VolumeAffinity::Makes(volume)
-                }
-                (None, None) => continue,
-            };
-            services.insert(service.id, affinity);
-        }
+        services.extend(makers::affinities(intent, without_node, makers));
 
         Self { services, slots }
     }
@@ -137,17 +119,73 @@ impl Affinities {
     }
 }
 
+/// A service that volumes or homes can tie to a node.
+struct Mounter<'a> {
+    service: &'a Service,
+    task: &'a TaskSpec,
+    /// The container with only the named volumes that can tie it to a node.
+    container: Cow<'a, ContainerOptions>,
+    /// Whether the service's name is in the claim of an anonymous volume or of a home.
+    has_unnamed: bool,
+}
+
+impl Mounter<'_> {
+    fn has_own_volumes(&self) -> bool {
+        self.has_unnamed || self.container.has_slot_volumes()
+    }
+
+    /// Returns the volumes and homes of one slot, without the named volumes that all slots mount.
+    fn own_volumes(&self, intent: &Intent, slot: u32) -> Vec<VolumeName> {
+        let mut names: Vec<VolumeName> = self.container.slot_volumes(slot).collect();
+        if self.has_unnamed {
+            names.extend(
+                intent.claims().unnamed_of_slot(self.service, self.task, slot).into_iter().map(|(name, _)| name),
+            );
+        }
+        names
+    }
+}
+
+/// Returns the services that need an affinity, in order of name.
+fn mounters<'a>(
+    intent: &'a Intent,
+    tied: impl Fn(&'a ContainerOptions) -> Cow<'a, ContainerOptions>,
+) -> Vec<Mounter<'a>> {
+    // An image's `VOLUME` is in no spec, so only the claims lead to such services.
+    let mut owners: BTreeSet<Name> = BTreeSet::new();
+    if intent.has_homes() {
+        owners.extend(intent.volumes().keys().filter_map(anonymous::owner).map(|(service, _)| service));
+        let homes = intent.homes().values().filter(|(_, home)| home.kind != HomeKind::Shared);
+        owners.extend(homes.map(|(_, home)| home.service.clone()));
+    }
+
+    let with_named = intent.services_with(Feature::Mounts).filter(|service| mounts_volumes(service));
+    let with_unnamed = owners.iter().filter_map(|name| intent.service_named(name));
+    let by_name: BTreeMap<&Name, &Service> = with_named.chain(with_unnamed).map(|it| (&it.spec.name, it)).collect();
+
+    let mut mounters = Vec::new();
+    for (name, service) in by_name {
+        // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
+        if !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() {
+            let (_, task) = intent.effective(service);
+            mounters.push(Mounter {
+                service,
+                task,
+                container: tied(&task.container),
+                has_unnamed: owners.contains(name),
+            });
+        }
+    }
+    mounters
+}
+
 /// Returns the affinity of a service whose slots all mount a common volume, or `None` if none of its volumes exists.
 /// If only the volume of a single slot exists, the common volumes are created next to that volume.
-fn existing_affinity(
-    intent: &Intent,
-    service: &Service,
-    container: &ContainerOptions,
-    makers: &mut Makers,
-) -> Option<VolumeAffinity> {
-    let slots = if container.has_slot_volumes() { service.spec.slot_numbers() } else { 0..0 };
-    let mut volumes = container.volumes().cloned().chain(slots.flat_map(|slot| container.slot_volumes(slot)));
-    let (volume, node) = volumes.find_map(|name| intent.volumes().get(&name).map(|node| (name, *node)))?;
+fn existing_affinity(intent: &Intent, mounter: &Mounter<'_>, makers: &mut Makers) -> Option<VolumeAffinity> {
+    let Mounter { service, container, .. } = mounter;
+    let slots = if mounter.has_own_volumes() { service.spec.slot_numbers() } else { 0..0 };
+    let mut volumes = container.volumes().cloned().chain(slots.flat_map(|slot| mounter.own_volumes(intent, slot)));
+    let (volume, node) = volumes.find_map(|name| intent.claims().node_of(&name).map(|node| (name, node)))?;
     if let Some([one, other]) = apart(intent, container) {
         return Some(VolumeAffinity::Conflict { one, other });
     }

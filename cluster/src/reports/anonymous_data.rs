@@ -1,6 +1,6 @@
-//! Reports the services whose tasks have anonymous volumes on a node, so that rebalancing leaves them alone.
+//! Reports the services whose slots have changed anonymous volumes on a node.
 //!
-//! The service spec does not show the volumes that an image declares. Only a node that has the image knows them.
+//! Rebalancing leaves such services alone, and a single replica waits for that node's claim.
 
 use alloc::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use crate::wire;
 const SERVICES_MAX: usize = ITEM_BYTES_MAX / size_of::<ServiceId>() - 1;
 
 impl Reports {
-    /// Reports the first of these services that fit. Returns `true` if the report has changed.
-    pub(crate) fn report_anonymous_data(&mut self, services: &BTreeSet<ServiceId>) -> bool {
+    /// Reports the first of these services that fit.
+    pub(crate) fn report_anonymous_data(&mut self, services: &BTreeSet<ServiceId>) {
         let services: BTreeSet<_> = services.iter().copied().take(SERVICES_MAX).collect();
         if self.of(&self.own).is_some_and(|own| own.anonymous_data == services) {
-            return false;
+            return;
         }
 
         let own = self.own();
@@ -28,8 +28,8 @@ impl Reports {
             Some(own.put(&Item::make(0, &ItemKey::AnonymousData, Some(wire::encode(&services)))))
         };
 
-        let Some(effect) = effect else { return false };
-        self.count_change(self.own, effect);
-        true
+        if let Some(effect) = effect {
+            self.count_change(self.own, effect);
+        }
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
 use super::containers::ContainerReport;
+use super::host_paths::PathStates;
 use super::listening::Listeners;
 use super::plugins::PluginStates;
 use super::recovery::{SNAPSHOT_TASKS_MAX, Snapshot, SnapshotKey};
@@ -80,6 +81,8 @@ pub enum ItemKey {
     Symptom(Box<Symptom>),
     /// Kind 17. The key is empty, and the value is [`Waits`].
     Waits,
+    /// Kind 18. The key is empty, and the value is [`PathStates`].
+    HostPaths,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -113,6 +116,7 @@ pub(super) enum ItemBody {
     AnonymousData(BTreeSet<ServiceId>),
     Symptom(String),
     Waits(Waits),
+    HostPaths(PathStates),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -134,6 +138,7 @@ const FAILOVER: u16 = 14;
 const ANONYMOUS_DATA: u16 = 15;
 const SYMPTOM: u16 = 16;
 const WAITS: u16 = 17;
+const HOST_PATHS: u16 = 18;
 
 impl Extensible for Failures {}
 impl Extensible for Attempts {}
@@ -159,6 +164,7 @@ impl ItemKey {
             Self::Failover => (FAILOVER, Vec::new()),
             Self::Symptom(symptom) => (SYMPTOM, wire::encode(symptom)),
             Self::Waits => (WAITS, Vec::new()),
+            Self::HostPaths => (HOST_PATHS, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -183,6 +189,7 @@ impl ItemKey {
             SYMPTOM => wire::decode(key).map(Self::Symptom).ok(),
             FAILOVER if key.is_empty() => Some(Self::Failover),
             WAITS if key.is_empty() => Some(Self::Waits),
+            HOST_PATHS if key.is_empty() => Some(Self::HostPaths),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -252,6 +259,7 @@ impl ItemBody {
             ItemKey::Failover => decode_extensible(value, Self::Failover)?,
             ItemKey::Symptom(_) => (Self::Symptom(wire::decode(value)?), None),
             ItemKey::Waits => (Self::Waits(wire::decode(value)?), None),
+            ItemKey::HostPaths => (Self::HostPaths(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

@@ -13,6 +13,7 @@ use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
 use super::containers::ContainerReport;
 use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
+use super::host_paths::PathStates;
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::listening::Listeners;
 use super::plugins::PluginStates;
@@ -54,7 +55,7 @@ pub struct NodeReport {
     pub host_addresses: Option<Vec<IpAddr>>,
     /// The volume plugins on the node's host.
     pub plugins: PluginStates,
-    /// The services whose running tasks have anonymous volumes on the node.
+    /// The services whose slots have changed anonymous volumes on the node.
     pub anonymous_data: BTreeSet<ServiceId>,
     /// The revisions that the node cannot start.
     pub start_failures: LiteMap<StartFailureKey, StartFailure>,
@@ -68,6 +69,8 @@ pub struct NodeReport {
     pub snapshots: LiteMap<SnapshotKey, Snapshot>,
     pub symptoms: Symptoms,
     pub waits: Waits,
+    /// What the node has at the host paths that have no home.
+    pub host_paths: PathStates,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -103,6 +106,7 @@ impl NodeReport {
             snapshots: LiteMap::new(),
             symptoms: Symptoms::new(),
             waits: Waits::new(),
+            host_paths: PathStates::new(),
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -272,6 +276,7 @@ impl NodeReport {
             ItemKey::Snapshot(key) => self.snapshots.contains_key(key),
             ItemKey::Symptom(symptom) => self.symptoms.contains_key(symptom),
             ItemKey::Waits => !self.waits.is_empty(),
+            ItemKey::HostPaths => !self.host_paths.is_empty(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -302,6 +307,7 @@ impl NodeReport {
                 | ItemBody::Failover(_)
                 | ItemBody::Container(_)
                 | ItemBody::Waits(_)
+                | ItemBody::HostPaths(_)
                 | ItemBody::Withdrawn => true,
             }
     }
@@ -330,6 +336,7 @@ impl NodeReport {
             ItemKey::Snapshot(key) => self.snapshots.get(key).map(extension::encode),
             ItemKey::Symptom(symptom) => self.symptoms.get(symptom).map(wire::encode),
             ItemKey::Waits => (!self.waits.is_empty()).then(|| wire::encode(&self.waits)),
+            ItemKey::HostPaths => (!self.host_paths.is_empty()).then(|| wire::encode(&self.host_paths)),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -357,6 +364,7 @@ impl NodeReport {
                 ItemKey::Conditions
                     | ItemKey::Plugins
                     | ItemKey::AnonymousData
+                    | ItemKey::HostPaths
                     | ItemKey::StartFailure(_)
                     | ItemKey::Stability
                     | ItemKey::Snapshot(_)
@@ -461,6 +469,8 @@ impl NodeReport {
             }
             (ItemKey::Waits, ItemBody::Waits(waits)) => self.waits = waits,
             (ItemKey::Waits, ItemBody::Withdrawn) => self.waits.clear(),
+            (ItemKey::HostPaths, ItemBody::HostPaths(states)) => self.host_paths = states,
+            (ItemKey::HostPaths, ItemBody::Withdrawn) => self.host_paths.clear(),
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -510,6 +520,7 @@ impl NodeReport {
         self.blocked().next().is_some()
             || !self.plugins.is_empty()
             || !self.anonymous_data.is_empty()
+            || !self.host_paths.is_empty()
             || !self.start_failures.is_empty()
             || self.stability.is_some()
             || !self.snapshots.is_empty()
@@ -549,6 +560,7 @@ impl NodeReport {
             | ItemKey::Snapshot(_)
             | ItemKey::Symptom(_)
             | ItemKey::Waits
+            | ItemKey::HostPaths
             | ItemKey::Other(..) => None,
         }
     }

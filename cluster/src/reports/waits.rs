@@ -45,6 +45,10 @@ pub enum Wait {
     Room,
     /// An update moves the slot to this node, but has not reached it yet. The old task still runs.
     Turn,
+    /// A host path has no home yet. [`HomeChoices::waits`](crate::plan::host_paths::HomeChoices::waits) says why.
+    Home,
+    /// Another slot of the service writes to one of the host paths.
+    SecondWriter,
 }
 
 impl Reports {

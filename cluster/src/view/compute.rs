@@ -57,6 +57,8 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         assignments: cluster.plan.assignments.clone(),
         completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
         volumes: cluster.intent.volumes().clone(),
+        homes: Arc::clone(cluster.intent.homes()),
+        home_choices: plan::host_paths::HomeChoices::of(cluster),
         created_volumes: Arc::clone(cluster.intent.created_volumes()),
         backups: cluster.intent.backups().clone(),
         backed_up_volumes: cluster.intent.backed_up_volumes(),

@@ -50,11 +50,11 @@ impl Views {
 
         for service in self.services.iter() {
             let (_, task) = self.effective(service);
-            let Some(needs) = service.spec.needs(task) else { continue };
+            let Some(needs) = service.spec.needs(task, self.claims()) else { continue };
 
             for (slot, node) in locations.slots(&service.id) {
-                let mut volumes = task.container.volumes_of_slot(slot);
-                let has_own_volume = volumes.any(|name| self.volumes.get(&name) == Some(&node));
+                let claims = self.claims().of_slot(service, task, slot);
+                let has_own_volume = claims.iter().any(|(_, holder)| *holder == node);
                 if needs == Needs::Majority || lost.contains(&node) || (tally.is_outnumbered() && !has_own_volume) {
                     stopped.insert((service.id, slot));
                 }

@@ -26,6 +26,7 @@ use crate::reports::task::{End, TaskState};
 use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
+    volumes::check_one_writer(None, &spec)?;
     ctx.intent.encrypted().pin(&mut spec, &[]);
     insert(ctx, spec)
 }
@@ -131,6 +132,7 @@ fn replace(ctx: &mut Context, id: &ServiceId, read_index: u64, mut spec: Service
     }
     Schedule::check(Some(&current.spec), &spec)?;
     Policy::check(Some(&current.spec), &spec)?;
+    volumes::check_one_writer(Some(current), &spec)?;
     volumes::check_same_node(ctx, Some(current), &spec)?;
     ports::assign(ctx, Some(current), &mut spec)?;
     https::check(ctx, Some(current), &spec)?;
@@ -387,6 +389,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 
     check_format(ctx, service.format())?;
     deployments::record_write(ctx, &service.spec)?;
+    volumes::release_unneeded(ctx, &service);
 
     // No slot is ahead of the base after an automatic rollback, even if the same update is tried again.
     if ctx.intent.service(&service.id).is_some_and(|previous| ctx.intent.verdict(previous).is_back()) {

@@ -1,19 +1,22 @@
 //! Commands that record where volumes are stored.
 
+use alloc::vec::Vec;
+
 use super::services;
 use crate::control::Context;
 use crate::control::volumes;
 use crate::id::NodeId;
+use crate::intent::model::home::{Dependents, HomeKind};
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
-use crate::intent::model::service::{Service, ServiceSpec};
+use crate::intent::model::service::{Service, ServiceSpec, anonymous};
 use crate::io::{CommandError, Receipt};
 use crate::limits::SHARES_MAX;
 use crate::plan;
 
 pub(super) fn claim(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, CommandError> {
-    match ctx.intent.volumes().get(name) {
-        Some(node) if *node != ctx.own => Err(CommandError::VolumeElsewhere { volume: name.clone(), node: *node }),
+    match ctx.intent.claims().node_of(name) {
+        Some(node) if node != ctx.own => Err(CommandError::VolumeElsewhere { volume: name.clone(), node }),
         Some(_) => Ok(Receipt::Done),
         None => {
             let entry = ctx.intent.claim_volume(ctx.now.wall_ms, name);
@@ -28,8 +31,14 @@ pub(super) fn place(ctx: &mut Context, name: &VolumeName, node: NodeId) -> Resul
         return Err(CommandError::NoSuchNode(node));
     }
 
-    let entry = ctx.intent.place_volume(ctx.now.wall_ms, name, &node);
-    ctx.publish(entry);
+    let dependents = Dependents::of(ctx.intent.homes(), name);
+    for name in [name].into_iter().chain(&dependents.writers) {
+        let entry = ctx.intent.place_volume(ctx.now.wall_ms, name, &node);
+        ctx.publish(entry);
+    }
+    for reader in &dependents.readers {
+        volumes::release(ctx, reader);
+    }
     Ok(Receipt::Done)
 }
 
@@ -42,6 +51,9 @@ pub(super) fn record_data(ctx: &mut Context, names: &[VolumeName]) -> Receipt {
 }
 
 pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, CommandError> {
+    if ctx.intent.homes().contains_key(name) {
+        return release_home(ctx, name);
+    }
     let Some(holder) = ctx.intent.volumes().get(name) else {
         return Ok(Receipt::Done);
     };
@@ -50,7 +62,7 @@ pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, C
     // creates the volume again elsewhere.
     let mounts_volume = |spec: &ServiceSpec| !spec.mode.is_global() && spec.mounts_volume(name);
     if ctx.membership.is_up(holder)
-        && let Some(service) = services::using(ctx, mounts_volume).next()
+        && let Some(service) = services::using(ctx, mounts_volume).next().or_else(|| anonymous_user(ctx, name))
     {
         return Err(CommandError::VolumeInUse { volume: name.clone(), service: service.spec.name.clone() });
     }
@@ -60,6 +72,56 @@ pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, C
 
     volumes::release(ctx, name);
     Ok(Receipt::Done)
+}
+
+/// Returns the service whose next task would mount an anonymous volume.
+fn anonymous_user<'a>(ctx: &'a Context, name: &VolumeName) -> Option<&'a Service> {
+    let (owner, slot) = anonymous::owner(name)?;
+    let service = ctx.intent.service_named(&owner).filter(|service| service.spec.has_slot(slot))?;
+    let mut specs = ctx.intent.in_use(service);
+    specs.any(|spec| ctx.intent.claims().uses_anonymous(service, &spec.task, slot, name)).then_some(service)
+}
+
+/// Gives up a home, and the homes of other services that would lead its slot back to the same node.
+///
+/// A task that still runs on that node claims its home again.
+fn release_home(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, CommandError> {
+    if ctx.intent.signatory().is_none() {
+        return Err(CommandError::NotManager);
+    }
+
+    let Dependents { writers, readers } = Dependents::of(ctx.intent.homes(), name);
+    for name in [name].into_iter().chain(&writers).chain(&readers) {
+        volumes::release(ctx, name);
+    }
+    Ok(Receipt::Done)
+}
+
+/// Deletes the claims of a service that may leave its data behind. They would soon name a node that it has left.
+pub(super) fn release_unneeded(ctx: &mut Context, service: &Service) {
+    if !service.spec.allows_moves() {
+        return;
+    }
+
+    let mut names: Vec<VolumeName> = Vec::new();
+    names.extend(ctx.intent.volumes().keys().filter(|name| service.anonymous_slot(name).is_some()).cloned());
+    for (name, (_, home)) in ctx.intent.homes().iter() {
+        if home.service == service.spec.name && home.kind != HomeKind::Shared {
+            names.push(name.clone());
+        }
+    }
+    for name in &names {
+        volumes::release(ctx, name);
+    }
+}
+
+/// Rejects a spec that adds a second writer to a local volume. Replicas that already write together may continue.
+pub(super) fn check_one_writer(current: Option<&Service>, spec: &ServiceSpec) -> Result<(), CommandError> {
+    let accepted = current.map_or_default(|current| current.spec.volumes_with_second_writer());
+    match spec.volumes_with_second_writer().into_iter().find(|volume| !accepted.contains(volume)) {
+        Some(volume) => Err(CommandError::SecondWriter { service: spec.name.clone(), volume: volume.clone() }),
+        None => Ok(()),
+    }
 }
 
 pub(super) fn write_share(

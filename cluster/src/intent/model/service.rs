@@ -17,6 +17,7 @@ use crate::limits::{CONSTRAINTS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use crate::name::Name;
 use crate::wire::extension::{Extensible, Field, extension_field};
 
+pub mod anonymous;
 pub mod changes;
 pub mod container;
 pub mod devices;
@@ -30,6 +31,7 @@ pub mod host_network;
 pub mod https;
 pub(crate) mod merge;
 pub(crate) mod mobility;
+pub mod mounts;
 pub mod network;
 pub(crate) mod port_ranges;
 pub mod runtime;
@@ -275,6 +277,12 @@ impl ServiceSpec {
     /// Returns `true` if the operator has declared that the tasks can move without harm.
     pub fn allows_moves(&self) -> bool {
         self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == ON)
+    }
+
+    /// Returns the maximum number of tasks per node, or 0 if there is no limit.
+    pub(crate) fn replicas_per_node_max(&self) -> u32 {
+        // Two tasks on one node cannot both bind the same host port.
+        if self.endpoint.is_on_hosts() { 1 } else { self.placement.replicas_per_node_max }
     }
 
     /// Validates the spec, including that it is small enough to be stored in one entry.

@@ -1,4 +1,4 @@
-//! Volume claims record which node holds each named volume.
+//! Volume claims record which node holds each volume, and each [home](super::home) of a host path.
 //!
 //! A node claims a volume before it creates the volume. A manager can also assign a volume to any node. See
 //! `docs/internals/placement.md#volumes`.
@@ -8,6 +8,7 @@ use core::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
+use super::home::Home;
 use super::service::container::VolumeName;
 use crate::crdt::{Register, Version};
 use crate::id::NodeId;
@@ -18,7 +19,7 @@ use crate::mutation::{self, Mutation};
 use crate::wire::extension::{self, Extensible, Field, extension_field};
 
 /// The value of a volume's register.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub node: NodeId,
     /// `None` if the claim was made in an earlier format.
@@ -27,6 +28,9 @@ pub struct Claim {
     /// Whether the volume is new, and perhaps unknown to all other nodes.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub is_tentative: bool,
+    /// The host path that the claim is for. `None` if it is for a volume.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub home: Option<Home>,
 }
 
 /// Tells apart the volumes that have had one name, and the locations that each has had.
@@ -39,8 +43,11 @@ pub struct Identity {
 }
 
 impl Extensible for Claim {
-    const EXTENSIONS: &'static [Field<Self>] =
-        &[extension_field!(1, since 16, identity), extension_field!(2, since 16, is_tentative)];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 16, identity),
+        extension_field!(2, since 16, is_tentative),
+        extension_field!(3, since 19, home),
+    ];
 }
 
 impl Claim {
@@ -83,7 +90,7 @@ pub(crate) fn winner(register: &Register) -> Option<(&Version, Claim)> {
 }
 
 impl Intent {
-    /// Returns the node that holds each named volume.
+    /// Returns the node that holds each named or anonymous volume.
     pub fn volumes(&self) -> &BTreeMap<VolumeName, NodeId> {
         self.served.volumes()
     }
@@ -102,21 +109,33 @@ impl Intent {
     /// Claims a new volume for this node.
     pub fn claim_volume(&mut self, wall_ms: u64, name: &VolumeName) -> Entry {
         let identity = Some(Identity { since_ms: wall_ms, moves: 0 });
-        self.write_claim(wall_ms, name, Claim { node: self.actor.node, identity, is_tentative: true })
+        self.write_claim(wall_ms, name, &Claim { node: self.actor.node, identity, is_tentative: true, home: None })
     }
 
-    /// Assigns a volume to a node and overwrites all other claims. Only managers may do this.
+    /// Claims a new home for this node.
+    pub fn claim_home(&mut self, wall_ms: u64, home: Home) -> Entry {
+        let name = home.name();
+        let identity = Some(Identity { since_ms: wall_ms, moves: 0 });
+        self.write_claim(
+            wall_ms,
+            &name,
+            &Claim { node: self.actor.node, identity, is_tentative: true, home: Some(home) },
+        )
+    }
+
+    /// Assigns a volume or a home to a node and overwrites all other claims. Only managers may do this.
     pub fn place_volume(&mut self, wall_ms: u64, name: &VolumeName, node: &NodeId) -> Entry {
         let mut identity = match self.claim_of(name) {
             Some((version, claim)) => claim.identity.unwrap_or(Identity { since_ms: version.stamp.wall_ms, moves: 0 }),
             None => Identity { since_ms: wall_ms, moves: 0 },
         };
         identity.moves = identity.moves.saturating_add(1);
-        self.write_claim(wall_ms, name, Claim { node: *node, identity: Some(identity), is_tentative: false })
+        let home = self.homes().get(name).map(|(_, home)| Home { file_system: None, ..home.clone() });
+        self.write_claim(wall_ms, name, &Claim { node: *node, identity: Some(identity), is_tentative: false, home })
     }
 
-    pub(crate) fn write_claim(&mut self, wall_ms: u64, name: &VolumeName, claim: Claim) -> Entry {
-        self.write(wall_ms, Key::volume(name), Some(extension::encode(&claim)))
+    pub(crate) fn write_claim(&mut self, wall_ms: u64, name: &VolumeName, claim: &Claim) -> Entry {
+        self.write(wall_ms, Key::volume(name), Some(extension::encode(claim)))
     }
 
     /// Releases a volume by writing a tombstone over its claim.

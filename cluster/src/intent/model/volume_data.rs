@@ -35,7 +35,9 @@ impl Intent {
         let Ok(name) = VolumeName::new(&key.name) else { return };
         let records = self.versions(&Key::of(Kind::VolumeData, &name));
         let is_created = self.expected_record(&name).is_some_and(|claim| {
-            records.iter().any(|record| record.dot.actor.node == claim.node && Claim::of(record) == Some(claim))
+            records
+                .iter()
+                .any(|record| record.dot.actor.node == claim.node && Claim::of(record).as_ref() == Some(&claim))
         });
 
         let created = Arc::make_mut(&mut self.served.created_volumes);

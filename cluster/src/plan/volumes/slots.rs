@@ -1,34 +1,34 @@
-//! Ties each slot that has its own volumes, such as `data-{{.Task.Slot}}`, to the node that holds them.
+//! Ties each slot that has its own volumes, such as `data-{{.Task.Slot}}`, or its own homes to their node.
 
-use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use super::{Makers, VolumeAffinity};
+use super::{Makers, Mounter, VolumeAffinity};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::service::Service;
-use crate::intent::model::service::container::{ContainerOptions, VolumeName};
 use crate::plan::placement::Binding;
 
 /// The affinity of each slot that has its own volumes.
 pub type SlotAffinities = BTreeMap<(ServiceId, u32), VolumeAffinity>;
 
 /// Returns the affinities of the slots of these services, and records which service creates each new volume.
-pub(super) fn affinities(
-    intent: &Intent,
-    services: &[(&Service, Cow<'_, ContainerOptions>)],
-    makers: &mut Makers,
-) -> SlotAffinities {
+pub(super) fn affinities(intent: &Intent, mounters: &[Mounter<'_>], makers: &mut Makers) -> SlotAffinities {
+    let claims = intent.claims();
     let mut affinities = SlotAffinities::new();
     let mut without_node = Vec::new();
 
     // Slots that an existing volume ties to a node have priority in creating new volumes.
-    for (service, container) in services {
+    for mounter in mounters {
+        let Mounter { service, container, .. } = mounter;
         for slot in placed_slots(intent, service) {
             // The slot's own volumes come first, so that explanations name one of them.
-            let volumes: Vec<VolumeName> = container.slot_volumes(slot).chain(container.volumes().cloned()).collect();
-            let mut claimed = volumes.iter().filter_map(|name| Some((name.clone(), *intent.volumes().get(name)?)));
+            let mut volumes = mounter.own_volumes(intent, slot);
+            if volumes.is_empty() {
+                continue;
+            }
+            volumes.extend(container.volumes().cloned());
+            let mut claimed = volumes.iter().filter_map(|name| Some((name.clone(), claims.node_of(name)?)));
             let Some(one) = claimed.next() else {
                 without_node.push(((service.id, slot), container.slot_volumes(slot).collect::<Vec<_>>()));
                 continue;
@@ -37,7 +37,7 @@ pub(super) fn affinities(
             let affinity = match claimed.find(|(_, node)| *node != one.1) {
                 Some(other) => VolumeAffinity::Conflict { one, other },
                 None => {
-                    for name in volumes.iter().filter(|name| !intent.volumes().contains_key(*name)) {
+                    for name in volumes.iter().filter(|name| claims.node_of(name).is_none()) {
                         makers.entry(name.clone()).or_insert(service.id);
                     }
                     VolumeAffinity::At { volume: one.0, node: one.1 }

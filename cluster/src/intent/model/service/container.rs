@@ -134,7 +134,7 @@ pub enum MountSource {
     /// The absolute path of a file or directory on the task's node. The path must exist.
     Bind(String),
     Volume {
-        /// `None` means an anonymous volume, which is removed with its task.
+        /// `None` means an [anonymous](super::anonymous) volume.
         name: Option<VolumeName>,
         /// Whether a new volume stays empty instead of being filled from the image.
         no_copy: bool,

@@ -3,29 +3,10 @@
 //! See `docs/internals/placement.md#which-services-move`.
 
 use super::container::{ContainerOptions, MountSource};
+use super::mounts::{MountClass, is_within};
 use super::runtime::AppArmor;
 use super::{Mode, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use crate::intent::model::update::Verdict;
-
-/// The paths that describe a host's own set-up. Every host has them, and a task that reads them works on any host.
-const STANDARD_PATHS: [&str; 12] = [
-    "/etc/group",
-    "/etc/hostname",
-    "/etc/hosts",
-    "/etc/localtime",
-    "/etc/machine-id",
-    "/etc/os-release",
-    "/etc/passwd",
-    "/etc/resolv.conf",
-    "/etc/ssl/certs",
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/timezone",
-    "/usr/share/zoneinfo",
-];
-
-fn is_standard(path: &str) -> bool {
-    STANDARD_PATHS.contains(&path.trim_end_matches('/')) || path.starts_with("/usr/share/zoneinfo/")
-}
 
 /// What is known about moving a healthy task to another node. Later variants are more restrictive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,8 +15,6 @@ pub(crate) enum Mobility {
     Free,
     /// The task uses something that another host may lack, or that may differ there. It is not rebalanced.
     NeedsHost,
-    /// The task writes data that would stay on its host. Its slot is pinned, so it does not make room either.
-    LeavesData,
 }
 
 impl Service {
@@ -45,6 +24,13 @@ impl Service {
             return Mobility::Free;
         }
         self.in_use(verdict).map(ServiceSpec::mobility).max().unwrap_or(Mobility::Free)
+    }
+
+    /// Returns `true` if format 18, which has no claims for host paths and anonymous volumes, pins the slots instead.
+    pub(crate) fn is_pinned_in_format_18(&self, verdict: Verdict) -> bool {
+        self.spec.mode == Mode::Replicated
+            && !self.spec.labels.contains_key(REBALANCE_LABEL)
+            && self.in_use(verdict).any(|spec| spec.task.leaves_data_in_format_18())
     }
 
     /// Returns `true` if the last update only replaces the tasks of the base, as `service update --force` does.
@@ -59,9 +45,7 @@ impl Service {
 
 impl ServiceSpec {
     fn mobility(&self) -> Mobility {
-        if self.task.has_anonymous_volume() || !self.task.written_host_paths().is_empty() {
-            Mobility::LeavesData
-        } else if self.task.runs_on_any_host() && !self.endpoint.is_on_hosts() {
+        if self.task.runs_on_any_host() && !self.endpoint.is_on_hosts() {
             // Clients reach a `mode=host` port at the address of one node, and it may be in use on another.
             Mobility::Free
         } else {
@@ -71,14 +55,22 @@ impl ServiceSpec {
 }
 
 impl TaskSpec {
-    /// Returns `true` if a task on another node would start without this task's data. System files are no such data,
-    /// although they are often mounted without `:ro`.
-    pub(crate) fn keeps_data_on_host(&self) -> bool {
-        self.has_anonymous_volume() || self.written_host_paths().iter().any(|path| !is_standard(path))
-    }
-
-    fn has_anonymous_volume(&self) -> bool {
-        self.container.mounts.iter().any(|mount| matches!(mount.source, MountSource::Volume { name: None, .. }))
+    /// Repeats the rule of release 0.5.0, because the nodes of both releases must compute the same plan.
+    fn leaves_data_in_format_18(&self) -> bool {
+        self.container.mounts.iter().any(|mount| {
+            let path = match &mount.source {
+                MountSource::Volume { name: None, .. } => return true,
+                MountSource::Volume { name: Some(name), .. } => {
+                    self.container.volume_options.get(name).map(|options| &options.device)
+                }
+                MountSource::Bind(path) | MountSource::BindSlave(path) if !path.ends_with(".sock") => Some(path),
+                MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => None,
+            };
+            path.is_some_and(|path| {
+                let is_volatile = ["/dev", "/proc", "/run", "/sys", "/var/run"].iter().any(|it| is_within(path, it));
+                !mount.read_only && path.starts_with('/') && !path.starts_with("//") && !is_volatile
+            })
+        })
     }
 
     /// Returns `true` if the task uses only options that are known to work alike on all eligible nodes.
@@ -120,13 +112,11 @@ impl TaskSpec {
             pins: _,
         } = &self.container;
 
-        let has_only_own_mounts = mounts.iter().all(|mount| match &mount.source {
-            MountSource::Tmpfs { .. } => true,
-            // Placement keeps a task with its local volumes. Only an attempt shows whether a node can mount others.
-            MountSource::Volume { name: Some(_), .. } => self.external_volume().is_none(),
-            MountSource::Volume { name: None, .. } => false,
-            // Any other path can have other contents on each host, even if it exists there.
-            MountSource::Bind(path) | MountSource::BindSlave(path) => mount.read_only && is_standard(path),
+        let has_only_own_mounts = mounts.iter().all(|mount| match self.container.classify(mount) {
+            // Placement keeps a task with its local volumes, and nodes report the anonymous volumes that have changed.
+            MountClass::NotData | MountClass::Volume(_) | MountClass::Anonymous => true,
+            // A path can have other contents on each host, and only an attempt shows whether a node can mount a share.
+            MountClass::HostObject | MountClass::HostFiles(_) | MountClass::HostPath(_) | MountClass::Share(_) => false,
         });
         let has_only_portable_labels = self.labels.iter().all(|(key, value)| match key.as_str() {
             "shoal.devices" => value.is_empty(),
@@ -150,7 +140,7 @@ mod tests {
     use super::super::ImageRef;
     use super::super::container::{Mount, VolumeName, VolumeOptions};
     use super::super::driver::VolumeDriver;
-    use super::Mobility::{Free, LeavesData, NeedsHost};
+    use super::Mobility::{Free, NeedsHost};
     use super::*;
     use crate::name::Name;
 
@@ -165,27 +155,41 @@ mod tests {
     }
 
     #[test]
-    fn only_writable_host_paths_and_anonymous_volumes_leave_data() {
+    fn only_standard_host_paths_are_the_same_on_every_node() {
         for (path, read_only, expected) in [
-            ("/srv/db", false, LeavesData),
-            ("/", false, LeavesData),
-            ("/running", false, LeavesData),
+            ("/srv/db", false, NeedsHost),
             ("/srv/db", true, NeedsHost),
             ("/srv/agent.sock", false, NeedsHost),
-            ("/dev/dri", false, NeedsHost),
-            ("/run", false, NeedsHost),
-            ("/etc/localtime", true, Free),
-            ("/etc/localtime", false, LeavesData),
+            ("/etc/localtime", false, Free),
             ("/usr/share/zoneinfo/Europe/Paris", true, Free),
             ("/etc/ssl/certs/site.pem", true, NeedsHost),
         ] {
             assert_eq!(of_mount(MountSource::Bind(path.into()), read_only), expected, "{path}");
-            assert_eq!(of_mount(MountSource::BindSlave(path.into()), read_only), expected, "{path}");
         }
 
         let anonymous = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
-        assert_eq!(of_mount(anonymous, false), LeavesData);
+        assert_eq!(of_mount(anonymous, false), Free);
         assert_eq!(of_mount(MountSource::Tmpfs { bytes_max: None, mode: None }, false), Free);
+    }
+
+    #[test]
+    fn format_18_pins_what_release_0_5_0_pins() {
+        for (path, read_only, expected) in [
+            ("/srv/db", false, true),
+            ("/", false, true),
+            ("/etc/localtime", false, true),
+            ("/srv/db", true, false),
+            ("/srv/agent.sock", false, false),
+            ("/run", false, false),
+        ] {
+            let mut task = TaskSpec::new(ImageRef { reference: "db".into(), digest: None });
+            task.container.mounts.push(Mount {
+                target: "/data".into(),
+                read_only,
+                source: MountSource::Bind(path.into()),
+            });
+            assert_eq!(task.leaves_data_in_format_18(), expected, "{path}");
+        }
     }
 
     #[test]
@@ -198,7 +202,7 @@ mod tests {
                 task.container.volume_options.insert(name.clone(), options);
             })
         };
-        assert_eq!([":/films", "//nas/films", "/srv/db"].map(of_share), [NeedsHost, NeedsHost, LeavesData]);
+        assert_eq!([":/films", "//nas/films", "/srv/db"].map(of_share), [NeedsHost; 3]);
 
         let of_plugin = mobility(|task| {
             let driver = VolumeDriver { name: "rclone".into(), options: BTreeMap::new() };

@@ -8,8 +8,16 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::container::{Mount, MountSource, VolumeName};
+use super::mounts::{MountClass, has_template, normalised};
 use super::{Mode, PARTITION_LABEL, ServiceSpec, TaskSpec};
+use crate::intent::model::claims::Claims;
+use crate::intent::model::home::HomeKind;
 use crate::intent::model::update::UpdateOrder;
+
+/// The service label that lets several replicas write to the same local data.
+pub const WRITERS_LABEL: &str = "shoal.writers";
+/// The only value of [`WRITERS_LABEL`].
+pub const MANY_WRITERS: &str = "many";
 
 /// Data that outlives the tasks that write to it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,51 +36,26 @@ pub enum Needs {
     NoRival,
 }
 
-/// The directories of a host that hold no lasting data.
-pub const VOLATILE: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/run"];
-
-impl Mount {
-    /// Returns the source of a bind mount to which a task can write data.
-    pub fn written_path(&self) -> Option<&str> {
-        let (MountSource::Bind(path) | MountSource::BindSlave(path)) = &self.source else { return None };
-        (!self.read_only && !path.ends_with(".sock")).then_some(path.as_str())
-    }
-}
-
 impl TaskSpec {
-    /// Returns the storage that the task can write to.
+    /// Returns the storage that the task can write to, and that other tasks can mount too.
     pub(crate) fn written_storage(&self) -> Vec<Storage> {
         let mut written = Vec::new();
-        for mount in self.container.mounts.iter().filter(|mount| !mount.read_only) {
-            if let Some(path) = mount.written_path() {
-                written.push(Storage::Path(path.trim_end_matches('/').into()));
-            } else if let MountSource::Volume { name: Some(name), .. } = &mount.source {
-                written.push(match self.container.volume_options.get(name) {
+        for (mount, class) in self.container.classified() {
+            match class {
+                MountClass::HostPath(path) => written.push(Storage::Path(normalised(path))),
+                MountClass::Volume(name) if !mount.read_only => written.push(Storage::Volume(name.clone())),
+                MountClass::Share(name) => written.push(match self.container.volume_options.get(name) {
                     Some(share) => Storage::Path(share.device.trim_end_matches('/').into()),
                     None => Storage::Volume(name.clone()),
-                });
+                }),
+                MountClass::NotData
+                | MountClass::HostObject
+                | MountClass::HostFiles(_)
+                | MountClass::Volume(_)
+                | MountClass::Anonymous => {}
             }
         }
         written
-    }
-
-    /// Returns the paths on its host in which the task can keep data. Other nodes have that data only if the operator
-    /// has mounted a network file system there, which shoal cannot see.
-    pub fn written_host_paths(&self) -> BTreeSet<String> {
-        let mut paths = BTreeSet::new();
-        for storage in self.written_storage() {
-            let Storage::Path(path) = storage else { continue };
-            // The list has no trailing slashes.
-            let path = if path.is_empty() { String::from("/") } else { path };
-
-            // Shares on a server have devices such as `:/export` and `//server/share`.
-            let is_on_host = path.starts_with('/') && !path.starts_with("//");
-            let mut below_volatile = VOLATILE.iter().filter_map(|directory| path.strip_prefix(directory));
-            if is_on_host && !below_volatile.any(|rest| rest.is_empty() || rest.starts_with('/')) {
-                paths.insert(path);
-            }
-        }
-        paths
     }
 
     /// Returns `true` if a template in a volume's name or options may give each task other data.
@@ -80,7 +63,7 @@ impl TaskSpec {
         let share = self.container.volume_options.get(volume);
         let of_share = share.into_iter().flat_map(|share| [&share.device, &share.options]);
         let of_plugin = self.container.driver_of(volume).into_iter().flat_map(|driver| driver.options.values());
-        self.container.varying_template(volume).is_some() || of_share.chain(of_plugin).any(|text| text.contains("{{"))
+        self.container.varying_template(volume).is_some() || of_share.chain(of_plugin).any(|text| has_template(text))
     }
 
     /// Returns the first mounted volume whose data is outside the cluster, on a share or with a plugin.
@@ -89,15 +72,6 @@ impl TaskSpec {
         container
             .named_volumes()
             .find(|name| container.volume_options.contains_key(*name) || container.driver_of(name).is_some())
-    }
-
-    /// Returns `true` if a mount is a writable volume whose data other nodes can also mount.
-    ///
-    /// This includes the volumes of all plugins, because intent does not record their scope.
-    pub fn is_writable_share(&self, mount: &Mount) -> bool {
-        let MountSource::Volume { name: Some(name), .. } = &mount.source else { return false };
-        let container = &self.container;
-        !mount.read_only && (container.volume_options.contains_key(name) || container.driver_of(name).is_some())
     }
 }
 
@@ -126,34 +100,74 @@ impl ServiceSpec {
         written
     }
 
+    /// Returns `true` if the operator has declared that the replicas may write to the same local data.
+    pub fn allows_many_writers(&self) -> bool {
+        self.labels.get(WRITERS_LABEL).is_some_and(|value| value == MANY_WRITERS)
+    }
+
+    /// Returns the local named volumes to which several replicas would write without [`WRITERS_LABEL`].
+    pub fn volumes_with_second_writer(&self) -> Vec<&VolumeName> {
+        let mut volumes = Vec::new();
+        if self.mode != Mode::Replicated || self.replicas <= 1 || self.allows_many_writers() {
+            return volumes;
+        }
+
+        for (mount, class) in self.task.container.classified() {
+            if let MountClass::Volume(name) = class
+                && mount.keeps_writes()
+                && !self.task.may_vary(name)
+            {
+                volumes.push(name);
+            }
+        }
+        volumes
+    }
+
     /// Returns `true` if the service stops a task before it starts the task's replacement.
     pub fn stops_first(&self) -> bool {
         self.update.order == UpdateOrder::StopFirst && !self.mode.is_global()
     }
 
     /// Returns what a node needs in order to keep a task with this spec, if the task must not run twice.
-    pub fn needs(&self, task: &TaskSpec) -> Option<Needs> {
+    pub fn needs(&self, task: &TaskSpec, claims: Claims<'_>) -> Option<Needs> {
         if self.is_fenced() {
             return Some(Needs::Majority);
         }
-        (self.has_lease(task) && self.has_exclusive_share(task)).then_some(Needs::NoRival)
+        (self.has_lease(task, claims) && self.has_exclusive_share(task, claims)).then_some(Needs::NoRival)
     }
 
     /// Returns `true` if tasks with this spec stop when their daemon is silent.
     ///
     /// This is the default for tasks that write to a share, even for several replicas, because scaling down to one
     /// replica restarts no task. Either value of [`PARTITION_LABEL`] overrides it.
-    pub fn has_lease(&self, task: &TaskSpec) -> bool {
-        let writes_to_share = task.container.mounts.iter().any(|mount| task.is_writable_share(mount));
+    pub fn has_lease(&self, task: &TaskSpec, claims: Claims<'_>) -> bool {
+        let writes_to_share = self.shared_mounts(task, claims).next().is_some();
         self.is_fenced() || (writes_to_share && self.stops_first() && !self.labels.contains_key(PARTITION_LABEL))
     }
 
+    /// Returns the mounts through which a task writes to data that other nodes can also mount.
+    pub fn shared_mounts<'a>(&'a self, task: &'a TaskSpec, claims: Claims<'a>) -> impl Iterator<Item = &'a Mount> {
+        task.container.mounts.iter().filter(move |mount| match task.container.classify(mount) {
+            MountClass::Share(_) => true,
+            class @ MountClass::HostPath(_) => match claims.home(self, 1, class) {
+                Some((.., home)) => home.kind == HomeKind::Shared,
+                // Until a node knows better, a volume with a device may be on any kind of storage.
+                None => matches!(mount.source, MountSource::Volume { .. }),
+            },
+            MountClass::NotData
+            | MountClass::HostObject
+            | MountClass::HostFiles(_)
+            | MountClass::Volume(_)
+            | MountClass::Anonymous => false,
+        })
+    }
+
     /// Returns `true` if a task writes to a share that is not common to several replicas.
-    pub(crate) fn has_exclusive_share(&self, task: &TaskSpec) -> bool {
+    fn has_exclusive_share(&self, task: &TaskSpec, claims: Claims<'_>) -> bool {
         let has_replicas = self.mode == Mode::Replicated && self.replicas > 1;
-        let mut shares = task.container.mounts.iter().filter(|mount| task.is_writable_share(mount));
-        shares.any(|mount| match &mount.source {
+        self.shared_mounts(task, claims).any(|mount| match &mount.source {
             MountSource::Volume { name: Some(name), .. } if has_replicas => task.may_vary(name),
+            MountSource::Bind(path) | MountSource::BindSlave(path) if has_replicas => has_template(path),
             _ => true,
         })
     }

@@ -1,0 +1,144 @@
+//! Claims the anonymous volumes that this node's tasks have changed.
+//!
+//! Only the slot of a service with one replica is tied to such a volume. Several replicas are interchangeable, so their
+//! volumes only keep them from being rebalanced. See `docs/internals/placement.md#anonymous-volumes`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::rolling::wake;
+use super::{Agent, AgentAction, Slot};
+use crate::clock::Now;
+use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::service::mounts::MountClass;
+use crate::intent::model::service::{Mode, Service, TaskSpec, anonymous};
+use crate::plan::StateRef;
+use crate::reports::task::TaskState;
+
+/// How long after its start a daemon waits for the cluster to move to a format with claims, before it starts a slot
+/// whose data may be elsewhere. A cluster that was stopped as a whole gets there once all daemons have started.
+const FORMAT_WAIT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct AnonymousVolumes {
+    /// The volumes on this node whose contents differ from their image.
+    changed: BTreeSet<VolumeName>,
+    /// The slots that have continued on another node since they wrote to their volumes here.
+    superseded: BTreeSet<Slot>,
+    /// The slots whose next task here would mount a changed volume.
+    pub(super) slots: BTreeSet<Slot>,
+}
+
+impl Agent {
+    /// Replaces the set of changed volumes. It takes effect at the next reconciliation.
+    pub fn set_changed_volumes(&mut self, names: BTreeSet<VolumeName>) {
+        self.anonymous.changed = names;
+    }
+
+    pub(super) fn watch_anonymous_volumes(&mut self, cluster: StateRef<'_>) {
+        let claims = cluster.intent.claims();
+        let mut by_slot: BTreeMap<Slot, (&Service, Vec<VolumeName>)> = BTreeMap::new();
+        for name in self.anonymous.changed.difference(&self.held_volumes) {
+            if let Some((owner, slot)) = anonymous::owner(name)
+                && let Some(service) = cluster.intent.service_named(&owner)
+                && service.spec.has_slot(slot)
+                && claims.uses_anonymous(service, cluster.intent.effective(service).1, slot, name)
+            {
+                by_slot.entry((service.id, slot)).or_insert((service, Vec::new())).1.push(name.clone());
+            }
+        }
+
+        self.anonymous.slots = by_slot.keys().copied().collect();
+        self.anonymous.superseded.retain(|slot| by_slot.contains_key(slot));
+        let mut reported = BTreeSet::new();
+        for (slot, (service, names)) in by_slot {
+            let is_assigned = cluster.plan.assignments.get(&slot) == Some(&self.own);
+            if is_assigned || self.runs_slot(slot) {
+                self.anonymous.superseded.remove(&slot);
+            } else if has_started_elsewhere(cluster, slot) {
+                self.anonymous.superseded.insert(slot);
+            }
+            if self.anonymous.superseded.contains(&slot) {
+                continue;
+            }
+
+            reported.insert(service.id);
+            if cluster.intent.has_homes() && self.may_claim(cluster, service, slot) {
+                let unclaimed = names.into_iter().filter(|name| claims.node_of(name).is_none());
+                self.actions.extend(unclaimed.map(AgentAction::ClaimVolume));
+            }
+        }
+
+        if cluster.reports.of(&self.own).map_or(!reported.is_empty(), |report| report.anonymous_data != reported) {
+            self.actions.push_back(AgentAction::ReportAnonymousData(reported));
+        }
+    }
+
+    /// Returns `true` if this node's copies of a slot's volumes are the ones with which the slot must continue.
+    fn may_claim(&self, cluster: StateRef<'_>, service: &Service, slot: Slot) -> bool {
+        if !is_tied_by_changes(service) {
+            return false;
+        }
+
+        let (_, task) = cluster.intent.effective(service);
+        if let Some((_, node)) = cluster.intent.claims().of_slot(service, task, slot.1).first() {
+            return *node == self.own;
+        }
+
+        // Several nodes can have a copy from a time when the service had more replicas.
+        let assigned = cluster.plan.assignments.get(&slot);
+        let holders = other_holders(cluster, service.id).chain([self.own]);
+        holders.min_by_key(|node| (Some(node) != assigned, *node)) == Some(self.own)
+    }
+
+    /// Returns `true` if a slot must not start here, because another node may be about to claim its data.
+    pub(super) fn awaits_claim(
+        &mut self,
+        now: Now,
+        cluster: StateRef<'_>,
+        service: &Service,
+        slot: Slot,
+        task: &TaskSpec,
+    ) -> bool {
+        if !service.spec.stays_with_data() || self.anonymous.slots.contains(&slot) {
+            return false;
+        }
+
+        let has_holder = is_tied_by_changes(service) && other_holders(cluster, service.id).next().is_some();
+        let is_free = || cluster.intent.claims().of_slot(service, task, slot.1).is_empty();
+        if cluster.intent.has_homes() {
+            return has_holder && is_free();
+        }
+
+        let has_path = task.container.classified().any(|(_, class)| matches!(class, MountClass::HostPath(_)));
+        let Some(until) = self.takeover.began.map(|began| began + FORMAT_WAIT) else { return false };
+        let is_own = self.takeover.resident.contains(&slot) || self.ran_here_last(slot);
+        let existed = self.takeover.known_at_start.contains(&service.id);
+        let may_rise = now.mono < until && !cluster.intent.is_format_held();
+        let waits = (has_holder || has_path) && existed && !is_own && may_rise && is_free();
+        if waits {
+            wake(&mut self.wake_at, until);
+        }
+        waits
+    }
+}
+
+/// Returns `true` if a changed anonymous volume ties the service to its node.
+fn is_tied_by_changes(service: &Service) -> bool {
+    service.spec.mode == Mode::Replicated && service.spec.replicas == 1 && service.spec.stays_with_data()
+}
+
+/// Returns the other nodes that are up and have a changed anonymous volume of a service.
+fn other_holders(cluster: StateRef<'_>, service: ServiceId) -> impl Iterator<Item = NodeId> + '_ {
+    let others = cluster.membership.others_up().iter().copied();
+    others.filter(move |node| cluster.reports.of(node).is_some_and(|report| report.anonymous_data.contains(&service)))
+}
+
+/// Returns `true` if the node to which a slot is assigned is another node, and has started a task in the slot.
+fn has_started_elsewhere(cluster: StateRef<'_>, (service, slot): Slot) -> bool {
+    let report = cluster.plan.assignments.get(&(service, slot)).and_then(|node| cluster.reports.of(node));
+    let mut tasks = report.into_iter().flat_map(|report| report.tasks_in(service, slot..=slot));
+    tasks.any(|task| matches!(task.state, TaskState::Starting | TaskState::Running))
+}
