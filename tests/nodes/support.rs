@@ -9,6 +9,7 @@ pub(crate) mod http;
 pub(crate) mod lab;
 pub(crate) mod load;
 pub(crate) mod lone;
+mod machine;
 pub(crate) mod memory;
 pub(crate) mod office;
 pub(crate) mod power;

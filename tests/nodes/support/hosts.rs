@@ -9,6 +9,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::support::machine::{self, Machine};
 use crate::support::{Node, inside, signal, text, traces, until};
 
 /// The hosts' network. The stored data directories of released versions contain addresses in this network.
@@ -33,6 +34,7 @@ pub(crate) struct Host {
     /// Extra variables for the daemon.
     pub(crate) environment: Vec<(&'static str, &'static str)>,
     daemon: Option<Child>,
+    machine: Option<Machine>,
 }
 
 impl Hosts {
@@ -72,7 +74,8 @@ impl Hosts {
         fs::create_dir(&node.directory)?;
         let namespace = node.namespace.clone();
         let address = node.address.clone();
-        self.hosts.push(Host { node, program: program.to_owned(), environment: Vec::new(), daemon: None });
+        let program = program.to_owned();
+        self.hosts.push(Host { node, program, environment: Vec::new(), daemon: None, machine: None });
         ip(&format!("netns add {namespace}"))?;
         ip(&format!("-n {namespace} link set lo up"))?;
         ip(&format!("-n {switch} link add port{number} type veth peer name eth0 netns {namespace}"))?;
@@ -80,6 +83,16 @@ impl Hosts {
         ip(&format!("-n {switch} link set port{number} master switch up"))?;
         ip(&format!("-n {namespace} addr add {address}/24 dev eth0"))?;
         ip(&format!("-n {namespace} link set eth0 up"))
+    }
+
+    /// Gives each host its own `/srv`, its own mounts, and a new boot ID after each [`Host::die`].
+    ///
+    /// Call this before the nodes start. It does not apply to daemons that [`Node::start`] starts.
+    pub(crate) fn separate_disks(&mut self) -> Result<()> {
+        for host in &mut self.hosts {
+            host.machine = Some(Machine::new(&host.node.directory)?);
+        }
+        Ok(())
     }
 
     /// Creates a cluster of three managers.
@@ -238,7 +251,41 @@ impl Host {
     pub(crate) fn launch_command(&mut self, mut command: Command) -> Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.node.directory.join("log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.daemon = Some(inside(&self.node.namespace, move || command.spawn())??);
+        self.daemon = Some(self.spawn(command)?);
+        Ok(())
+    }
+
+    /// Starts a process with the host's network and mounts. [`Host::die`] kills it.
+    pub(crate) fn spawn(&mut self, mut command: Command) -> Result<Child> {
+        let mounts = self.machine.as_mut().map(Machine::namespace).transpose()?;
+        inside(&self.node.namespace, move || -> Result<Child> {
+            if let Some(mounts) = &mounts {
+                machine::enter(mounts)?;
+            }
+            Ok(command.spawn()?)
+        })?
+    }
+
+    /// Returns the path at which the test finds the host's `/srv/NAME`. See [`Hosts::separate_disks`].
+    pub(crate) fn srv(&self, name: &str) -> PathBuf {
+        self.node.directory.join("srv").join(name)
+    }
+
+    /// Runs a shell command like [`Host::shell`], but with the host's own `/srv`. Its mounts last until [`Host::die`].
+    pub(crate) fn shell_on_machine(&mut self, line: &str) -> Result<String> {
+        ensure!(self.machine.is_some(), "{} would use the test machine's /srv", self.node.name);
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let output = self.spawn(command)?.wait_with_output()?;
+        ensure!(output.status.success(), "{line}: {}", text(&output));
+        Ok(text(&output))
+    }
+
+    /// Stops the daemon and its tasks as the machine's shutdown does, and turns the host off.
+    pub(crate) fn shut_down(&mut self) -> Result<()> {
+        self.signal(Signal::SIGTERM)?;
+        ensure!(self.ended()?, "{}", self.log());
+        self.die();
         Ok(())
     }
 
@@ -334,6 +381,9 @@ impl Host {
 
         if let Err(error) = gone {
             println!("     {} left something behind: {error:#}", self.node.name);
+        }
+        if let Some(machine) = &mut self.machine {
+            machine.power_off();
         }
     }
 

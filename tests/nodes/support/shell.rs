@@ -21,6 +21,16 @@ pub(crate) fn load_image(hosts: &Hosts, text: &str) -> Result<()> {
     Ok(())
 }
 
+/// Loads an image with `VOLUME /data`, as the images of databases have. Its `/data/seed` contains `seed`.
+pub(crate) fn load_image_with_volume(hosts: &Hosts, name: &str, seed: &str) -> Result<()> {
+    let programs = [&tools::TOOLS[..], &["busybox"]].concat();
+    let add = |root: &Path| Ok(fs::write(root.join("data/seed"), seed)?);
+    let config = json!({ "Volumes": { "/data": {} } });
+    let archive = tools::archive_with(&hosts.path("images"), name, &config, &programs, add)?;
+    hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
+    Ok(())
+}
+
 /// Runs a shell command on a host, with `shoal` connected to that host's node. Returns stdout and stderr.
 pub(crate) fn shell(host: &Host, line: &str) -> Result<String> {
     let folder = Path::new(PROGRAM).parent().context("expected a folder")?;
