@@ -149,6 +149,8 @@ pub enum State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
     pub name: String,
+    /// The path on the node, if this is the home of a host path.
+    pub host_path: Option<String>,
     /// The position in [`Snapshot::nodes`], or `None` if the node was removed.
     pub node: Option<usize>,
     pub services: Vec<String>,

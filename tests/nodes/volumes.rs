@@ -5,3 +5,4 @@ pub(crate) mod moves;
 pub(crate) mod plugins;
 pub(crate) mod shares;
 pub(crate) mod slots;
+pub(crate) mod unnamed;

@@ -25,8 +25,11 @@ use super::service::labels;
 pub enum VolumeCommand {
     /// List the volumes of the cluster with their nodes, sizes, services and other copies.
     ///
+    /// The list also has the homes, with the driver `host`. A home records the node on which a service has its files in
+    /// a host path.
+    ///
     /// With --quiet or --format, only this node's volumes and the shares are listed, unless you add --cluster or
-    /// the template uses .Node, .Size, .Services or .Copies.
+    /// the template uses .Node, .Size, .Services, .Copies or .HostPath.
     #[command(visible_alias = "list", after_help = examples::VOLUME_LS)]
     Ls(list::VolumeListArgs),
     /// Create a volume.
@@ -49,10 +52,12 @@ pub enum VolumeCommand {
         #[arg(value_name = "VOLUME")]
         name: Option<String>,
     },
-    /// Assign a volume to a node without copying any data.
+    /// Assign a volume or a home to a node without copying any data.
     ///
     /// Services that mount the volume then run on that node, which must already have the volume's current data. To
     /// copy the data too, use `shoal volume move`.
+    ///
+    /// To move the home of a host path, stop its service, copy the files yourself, and use --force.
     Place {
         /// Assign the volume even if the node has no data or an older copy, or cannot be checked.
         #[arg(short, long)]
@@ -88,13 +93,16 @@ pub enum VolumeCommand {
         volumes: Vec<String>,
     },
     /// Remove volumes and their data.
+    ///
+    /// Removing the home of a host path deletes no files.
     #[command(visible_alias = "remove", after_help = examples::VOLUME_RM)]
     Rm(remove::RemoveArgs),
     /// Remove the volumes on this node that no service mounts.
     ///
-    /// Old copies of volumes are kept. Remove them with `shoal volume rm`.
+    /// This includes the anonymous volumes of removed services, and those that a replica has left behind. Homes and old
+    /// copies of volumes are kept. Remove them with `shoal volume rm`.
     Prune {
-        /// Also remove named volumes. Anonymous volumes are removed automatically with their tasks.
+        /// Also remove named volumes.
         #[arg(short, long)]
         all: bool,
         /// Do not prompt for confirmation.

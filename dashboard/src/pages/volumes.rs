@@ -6,6 +6,7 @@ use askama::Template;
 use shoal_api::backups::{BackupState, ShownSchedule};
 use shoal_api::storage::ClusterVolume;
 use shoal_api::timestamp::rfc3339;
+use shoal_api::volumes::HOME_DRIVER;
 
 use super::{Content, Context};
 use crate::address::matches;
@@ -27,6 +28,7 @@ struct Volumes<'a> {
 struct Row<'a> {
     name: &'a str,
     driver: &'a str,
+    host_path: Option<&'a str>,
     node: Option<&'a str>,
     badge: Badge,
     size: String,
@@ -64,7 +66,8 @@ pub(super) fn render(context: &Context<'_>) -> Content {
         let containers = reading.map(|reading| reading.containers);
         Row {
             name: &volume.name,
-            driver: "local",
+            driver: if volume.host_path.is_some() { HOME_DRIVER } else { "local" },
+            host_path: volume.host_path.as_deref(),
             node: node.map(|node| node.name.as_str()),
             badge: badge(!node.is_some_and(|node| node.state.is_up()), &volume.services, containers),
             size: reading.and_then(|reading| reading.bytes).map_or_default(bytes),
@@ -76,6 +79,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     let others = measured.iter().filter(|volume| !volume.assigned).map(|volume| Row {
         name: &volume.name,
         driver: &volume.driver,
+        host_path: (volume.driver == HOME_DRIVER).then_some(volume.mountpoint.as_str()),
         node: volume.node.as_deref(),
         badge: badge(volume.lost, &volume.services, Some(volume.containers)),
         size: volume.bytes.map_or_default(bytes),
@@ -90,7 +94,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     } else {
         Empty::no_matches()
     };
-    rows.retain(|row| matches(context.term(), [row.name].into_iter().chain(row.node)));
+    rows.retain(|row| matches(context.term(), [row.name].into_iter().chain(row.node).chain(row.host_path)));
     rows.sort_by_key(|row| (row.name, row.node));
     let pager = Pager::cut(&mut rows, context.address);
 

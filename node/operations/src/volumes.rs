@@ -1,6 +1,8 @@
 //! Inspects, transfers and moves the volumes of any node.
 
+pub mod anonymous;
 pub(crate) mod hold;
+pub mod homes;
 pub mod import;
 pub mod inventories;
 pub mod move_check;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Args;
 use shoal_api::storage::{ClusterVolume, ClusterVolumes};
 use shoal_api::units::size;
-use shoal_api::volumes::{ShownVolume, VolumeList};
+use shoal_api::volumes::{HOME_DRIVER, ShownVolume, VolumeList};
 use shoal_client::Client;
 
 use crate::commands::format::Column;
@@ -14,7 +14,7 @@ use crate::commands::output::Output;
 use crate::commands::words::joined;
 
 /// The template fields that need the other nodes.
-const CLUSTER_FIELDS: [&str; 4] = [".Node", ".Size", ".Services", ".Copies"];
+const CLUSTER_FIELDS: [&str; 5] = [".Node", ".Size", ".Services", ".Copies", ".HostPath"];
 /// The maximum number of nodes that a warning names.
 const NAMED_MAX: usize = 5;
 
@@ -63,13 +63,15 @@ pub(super) async fn run(args: &VolumeListArgs, client: &Client, output: &mut Out
 }
 
 fn print_cluster(args: &ListArgs, mut listed: ClusterVolumes, output: &mut Output) -> anyhow::Result<ExitCode> {
-    const COLUMNS: [Column; 10] = [
+    let has_homes = listed.volumes.iter().any(|volume| volume.driver == HOME_DRIVER);
+    let columns: [Column; 11] = [
         ("DRIVER", "Driver"),
         ("VOLUME NAME", "Name"),
         ("NODE", "Node"),
         ("SIZE", "Size"),
         ("SERVICES", "Services"),
         ("OTHER COPIES", "Copies"),
+        (if has_homes { "HOST PATH" } else { "" }, "HostPath"),
         ("", "Lives"),
         ("", "Mountpoint"),
         ("", "Scope"),
@@ -80,7 +82,7 @@ fn print_cluster(args: &ListArgs, mut listed: ClusterVolumes, output: &mut Outpu
         listed.volumes.dedup_by(|one, other| one.name == other.name);
     }
     let rows: Vec<_> = listed.volumes.iter().map(|volume| row(volume, args.is_plain())).collect();
-    let code = args.print(COLUMNS, 1, &rows, output)?;
+    let code = args.print(columns, 1, &rows, output)?;
 
     if !listed.unanswered.is_empty() {
         let named = listed.unanswered.iter().take(NAMED_MAX);
@@ -93,7 +95,8 @@ fn print_cluster(args: &ListArgs, mut listed: ClusterVolumes, output: &mut Outpu
     Ok(code)
 }
 
-fn row(volume: &ClusterVolume, is_plain: bool) -> [String; 10] {
+fn row(volume: &ClusterVolume, is_plain: bool) -> [String; 11] {
+    let is_home = volume.driver == HOME_DRIVER;
     let node = volume.node.clone().unwrap_or_else(|| "any".to_owned());
     let lives = match &volume.node {
         Some(_) if !volume.assigned => "none",
@@ -108,8 +111,8 @@ fn row(volume: &ClusterVolume, is_plain: bool) -> [String; 10] {
 
     let bytes = match (volume.bytes, &volume.node) {
         (Some(bytes), _) => size(bytes),
-        (None, Some(_)) => "unknown".to_owned(),
-        (None, None) => "-".to_owned(),
+        (None, Some(_)) if !is_home => "unknown".to_owned(),
+        (None, _) => "-".to_owned(),
     };
     let copies = volume.copies.iter().map(|copy| match copy.bytes.filter(|_| is_plain) {
         Some(bytes) => format!("{} ({})", copy.node, size(bytes)),
@@ -123,6 +126,7 @@ fn row(volume: &ClusterVolume, is_plain: bool) -> [String; 10] {
         bytes,
         volume.services.join(","),
         copies.collect::<Vec<_>>().join(","),
+        if is_home { volume.mountpoint.clone() } else { String::new() },
         lives.to_owned(),
         volume.mountpoint.clone(),
         "local".to_owned(),

@@ -2,13 +2,15 @@
 
 use clap::Args;
 use shoal_api::storage::ClusterVolume;
+use shoal_api::volumes::HOME_DRIVER;
 use shoal_client::Client;
 
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
-    /// Give up a volume whose node is down. Services then create an empty volume on another node.
+    /// Give up a volume whose node is down, or a home that a service uses. The service can then start without its
+    /// data on another node.
     #[arg(short, long)]
     force: bool,
     /// Remove the copy on this node [default: the node that runs the command].
@@ -43,6 +45,16 @@ pub(super) async fn run(args: &RemoveArgs, client: &Client, output: &mut Output)
 fn notes(volume: &ClusterVolume) -> Vec<String> {
     let name = &volume.name;
     let node = volume.node.as_deref().unwrap_or_default();
+    if volume.driver == HOME_DRIVER {
+        let mut notes = vec![format!("Gave up the home of {} on {node}. No files were deleted.", volume.mountpoint)];
+        if !volume.lost && !volume.services.is_empty() {
+            notes.push(format!(
+                "The service chooses {node} again if it runs there, or if only that node has files at this path. To \
+                 move it, use `shoal volume place --force {name} NODE`."
+            ));
+        }
+        return notes;
+    }
     if !volume.here && !volume.lost {
         return vec![format!("Removed only this node's copy. Volume {name} still lives on {node}.")];
     }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::access::Scope;
 use shoal_cluster::intent::model::object::{Data, ObjectName};
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::network::Attachment;
+use shoal_cluster::intent::model::service::{ServiceSpec, anonymous};
 
 use super::{privileges, stack_of};
 
@@ -77,7 +77,24 @@ impl<'a> Ownership<'a> {
     }
 
     pub(super) fn has_volume(&self, name: &VolumeName) -> bool {
-        self.has_name(name.as_str(), &['_']) && !self.protected().any(|spec| spec.may_mount_volume(name))
+        self.has_name(name.as_str(), &['_'])
+            && !self.protected().any(|spec| spec.may_mount_volume(name))
+            && !self.is_reserved(name)
+    }
+
+    /// Returns `true` for the name of a home, and of an anonymous volume whose service the key cannot change.
+    ///
+    /// This goes by the form of the name, because a key must not take a name before its service does. The owner of a
+    /// removed service's volume is unknown.
+    fn is_reserved(&self, name: &VolumeName) -> bool {
+        let parts: Vec<&str> = name.as_str().splitn(4, '.').collect();
+        if let [_, slot, "host" | "reads" | "share", _] = parts[..] {
+            return slot == "all" || slot.parse::<u32>().is_ok();
+        }
+
+        let Some((owner, _)) = anonymous::owner(name) else { return false };
+        let exists = self.views.services.named(owner.as_str()).and_then(|it| it.anonymous_slot(name)).is_some();
+        !exists || self.protected().any(|spec| spec.name == owner)
     }
 
     /// Returns `true` if all names that start with this text belong to the scope.

@@ -56,6 +56,7 @@ pub(super) fn class_of_label(key: &str) -> Option<Class> {
     Some(match key.strip_prefix("shoal.")? {
         "partition"
         | "rebalance"
+        | "writers"
         | "schedule"
         | "schedule.timezone"
         | "schedule.overlap"
@@ -317,8 +318,17 @@ fn has_volumes(ownership: &Ownership<'_>, options: &ContainerOptions, name: &Vol
 
     let mut existing = ownership.views.volumes.keys().filter(|volume| template.matches(volume));
     ownership.has_all_names(&prefix_of(template))
+        && !may_name_slot_data(template)
         && existing.all(|volume| ownership.has_volume(volume))
         && !ownership.protected().any(|spec| may_overlap(template, &spec.task.container))
+}
+
+/// Returns `true` if a template could name an anonymous volume or a home. Such a name has at least three dots, and no
+/// placeholder adds one.
+fn may_name_slot_data(template: &VolumeTemplate) -> bool {
+    let dots =
+        template.parts.iter().map(|part| if let Part::Text(text) = part { text.matches('.').count() } else { 0 });
+    dots.sum::<usize>() >= 3
 }
 
 /// Returns `true` if a template could name a volume of another service. The cluster has no record of the volumes of

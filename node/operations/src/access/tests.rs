@@ -13,6 +13,7 @@ use shoal_cluster::{NewObject, ObjectId};
 use shoal_engine::testing;
 
 use super::*;
+use crate::volumes::anonymous::tests::volume_of;
 
 type Change = fn(&mut ServiceSpec);
 
@@ -30,6 +31,10 @@ const FIXED: &[Change] = &[
     |spec| volume(spec, "shop_eu_db"),
     |spec| volume(spec, "shopping_db"),
     |spec| slot_volumes(spec, "shop_"),
+    |spec| volume(spec, "shop_db.1.host.srv.db"),
+    |spec| volume(spec, "shop_db.all.share.srv.db"),
+    |spec| volume(spec, "shop_removed.1.k3v9x0qa.data"),
+    |spec| slot_volumes(spec, "shop_db.1.k3v9x0qa.data"),
     |spec| label(spec, "shoal.https", "eu.example.com/api:80"),
     |spec| label(spec, "shoal.https", "*.example.com:80"),
     |spec| label(spec, "shoal.https", "badexample.com:80"),
@@ -171,6 +176,37 @@ fn templates_do_not_reach_the_volumes_of_a_locked_service() {
         slot_volumes(&mut spec, prefix);
         let command = Command::UpdateService { id: service.id, version: service.index, spec };
         assert_eq!(allows(&views, &command), is_allowed, "{prefix}");
+    }
+}
+
+#[test]
+fn key_mounts_only_the_anonymous_volumes_of_services_that_it_can_change() {
+    let may_mount = |stack: &str, is_locked: bool| {
+        let mut views = cluster(&[]);
+        let other = &mut views.services[1].spec;
+        other.name = Name::new("shop_worker").unwrap();
+        other.task.container.host_network = is_locked;
+        label(other, STACK_LABEL, stack);
+
+        let mut spec = spec("shop", &[]);
+        volume(&mut spec, volume_of(&views.services[1], 1).as_str());
+        let service = &views.services[0];
+        allows(&views, &Command::UpdateService { id: service.id, version: service.index, spec })
+    };
+
+    assert!(may_mount("shop", false));
+    assert!(!may_mount("shop", true));
+    assert!(!may_mount("billing", false));
+}
+
+#[test]
+fn key_places_only_its_own_new_volumes() {
+    let mut views = cluster(&[]);
+    Arc::make_mut(&mut views.created_volumes).insert(VolumeName::new("shop_old").unwrap());
+    for (name, is_allowed) in [("shop_new", true), ("shop_old", false), ("shop_eu_db", false), ("other", false)] {
+        let names = [VolumeName::new(name).unwrap()].into();
+        let command = Command::PlaceVolumes { names, node: testing::cluster::node(1) };
+        assert_eq!(allows(&views, &command), is_allowed, "{name}");
     }
 }
 

@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::BackupSpec;
-use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::{ServiceSpec, anonymous};
+
+use crate::volumes::anonymous::claimed;
 
 /// The services and the schedules of a cluster, or of a backup of its state.
 pub(super) struct Groups<'a> {
     pub(super) services: Vec<&'a ServiceSpec>,
+    /// The claimed anonymous volumes that these services mount.
+    pub(super) anonymous: Vec<&'a VolumeName>,
     pub(super) schedules: Vec<&'a BackupSpec>,
 }
 
@@ -17,6 +21,7 @@ impl<'a> Groups<'a> {
     pub(super) fn of(views: &'a Views) -> Self {
         Self {
             services: views.services.iter().map(|service| &service.spec).collect(),
+            anonymous: claimed(views).map(|(name, _)| name).collect(),
             schedules: views.backups.schedules.iter().map(|schedule| &schedule.spec).collect(),
         }
     }
@@ -24,9 +29,13 @@ impl<'a> Groups<'a> {
     /// Returns the other volumes of the tasks that mount a volume.
     pub(super) fn companions(&self, name: &VolumeName) -> BTreeSet<VolumeName> {
         let mut companions = BTreeSet::new();
-        for spec in self.services.iter().filter(|spec| spec.mounts_volume(name)) {
+        let owner = anonymous::owner(name).map(|(service, _)| service);
+        for spec in self.services.iter().filter(|spec| spec.mounts_volume(name) || owner.as_ref() == Some(&spec.name)) {
             for slot in 1..=spec.replicas.max(1) {
-                let mounted: Vec<VolumeName> = spec.task.container.volumes_of_slot(slot).collect();
+                let of_slot = Some((spec.name.clone(), slot));
+                let unnamed = self.anonymous.iter().copied().filter(|other| anonymous::owner(other) == of_slot);
+                let mounted: Vec<VolumeName> =
+                    spec.task.container.volumes_of_slot(slot).chain(unnamed.cloned()).collect();
                 if mounted.contains(name) {
                     companions.extend(mounted);
                 }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use shoal_api::backups::{Restore, RestoreEvent, subject};
 use shoal_api::plan_table;
+use shoal_cluster::intent::model::service::anonymous::owner;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::plan::placement::NodeInput;
@@ -23,6 +24,7 @@ use super::state::recovery;
 use super::target::{NO_TARGET, Target};
 use crate::cluster::{as_user, current_user};
 use crate::describe::names::node_name;
+use crate::volumes::anonymous;
 use crate::volumes::hold::Hold;
 use crate::volumes::inventories::is_up;
 
@@ -93,6 +95,11 @@ async fn check_volumes(
     for source in &sources {
         let name = VolumeName::new(request.name.as_deref().unwrap_or(source.as_str()))?;
         check_supported(&views, &name)?;
+        if request.name.is_none()
+            && let Some(advice) = advice_for_successor(&views, source)
+        {
+            bail!(advice);
+        }
         let at = at.unwrap_or_else(|| choose_node(&views, &name, node.cluster().about.id));
         let destination = Destination::check(node, &name, at, request.force).await?;
         if !request.is_dry_run {
@@ -125,6 +132,15 @@ async fn check_volumes(
         volumes.push(Replacement { destination, chosen, gets_schedules: false });
     }
     Ok(Checked::Volumes { volumes, _suspended: suspended })
+}
+
+/// Says how to restore an anonymous volume whose service was created again, and so mounts a volume with another name.
+pub(super) fn advice_for_successor(views: &Views, name: &VolumeName) -> Option<String> {
+    let successor = anonymous::successor(views, name)?;
+    Some(format!(
+        "the service of anonymous volume {name} was created again, and mounts {successor} instead: run `shoal backup \
+         restore --force --name {successor} {name}`"
+    ))
 }
 
 /// Reads all targets, and finds the backup of the capture `token`, or else the backup that the operator has asked for.
@@ -215,12 +231,28 @@ fn check_services(views: &Views, volumes: &[Replacement], progress: &Progress) -
             ));
         }
 
+        if let Some((service, _)) = owner(name)
+            && views.services.named(service.as_str()).is_none()
+        {
+            progress.warn(format!(
+                "a new service {service} would not mount volume {name}: restore the service with `shoal backup restore \
+                 --cluster --service {service}`"
+            ));
+        }
+
         let node = node_name(views, at);
         for service in users::services(views, name) {
             let user = &service.spec.name;
             let mut others = companions(views, service, name).into_iter();
             if let Some((other, _)) = others.find(|(other, holder)| place_of(other).unwrap_or(*holder) != *at) {
-                progress.warn(format!("service {user} also needs volume {other}: restore it on node {node} too"));
+                progress.warn(match views.homes.get(&other) {
+                    Some((_, home)) => format!(
+                        "service {user} also needs the host path {}: copy its files to node {node}, and run `shoal \
+                         volume place --force {other} {node}`",
+                        home.path
+                    ),
+                    None => format!("service {user} also needs volume {other}: restore it on node {node} too"),
+                });
             } else if !is_suitable(views, service, at) {
                 progress.warn(format!("service {user} cannot run on node {node}: check its constraints"));
             } else if !service.spec.mode.is_job() {
@@ -263,14 +295,16 @@ fn choose_node(views: &Views, name: &VolumeName, own: NodeId) -> NodeId {
     suitable.min_by_key(|node| *node != own).unwrap_or(own)
 }
 
-/// Returns the other volumes of the first slot that mounts a volume, each with its node.
+/// Returns the other volumes and the homes of the first slot that mounts a volume, each with its node.
 fn companions(views: &Views, service: &Service, name: &VolumeName) -> Vec<(VolumeName, NodeId)> {
-    let container = &service.spec.task.container;
+    let task = &service.spec.task;
     let mut slots = 1..=service.spec.replicas.max(1);
-    let slot = slots.find(|slot| container.volumes_of_slot(*slot).any(|mounted| mounted == *name));
+    let named = slots.find(|slot| task.container.volumes_of_slot(*slot).any(|mounted| mounted == *name));
+    let Some(slot) = named.or(service.anonymous_slot(name)) else { return Vec::new() };
 
-    let others = slot.into_iter().flat_map(|slot| container.volumes_of_slot(slot)).filter(|other| other != name);
-    others.filter_map(|other| views.volumes.get(&other).map(|node| (other, *node))).collect()
+    let mut others = views.claims().of_slot(service, task, slot);
+    others.retain(|(other, _)| other != name);
+    others
 }
 
 fn is_suitable(views: &Views, service: &Service, node: &NodeId) -> bool {

@@ -21,7 +21,7 @@ use super::target::{Connection, Prepared, Target};
 use super::{BackupAccess, slots, summary};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::node_name;
-use crate::volumes::inventories;
+use crate::volumes::{anonymous, homes, inventories};
 
 const KEEP_PASSWORD: &str = "keep the password outside the cluster, or you cannot restore";
 /// The shortest time between two verifications.
@@ -245,6 +245,7 @@ pub(super) fn volume_of(selection: &Selection) -> anyhow::Result<Option<VolumeNa
 
 /// Rejects the volumes whose data is not one directory on one node.
 pub(super) fn check_supported(views: &Views, name: &VolumeName) -> anyhow::Result<()> {
+    homes::reject(views, name)?;
     ensure!(
         !users::is_share(views, name) && !views.plugin_volumes.contains_key(name),
         "volume {name} is a share or belongs to a plugin: use the snapshots of its storage system"
@@ -259,6 +260,14 @@ pub(super) fn check_supported(views: &Views, name: &VolumeName) -> anyhow::Resul
 
 fn holder_of(views: &Views, name: &VolumeName) -> anyhow::Result<NodeId> {
     check_supported(views, name)?;
+    if let Some((service, _)) = anonymous::user(views, name) {
+        ensure!(
+            views.volumes.contains_key(name),
+            "anonymous volume {name} can be backed up only once a single replica has changed it: wait for that, or \
+             mount a named volume at its path in service {}",
+            service.spec.name
+        );
+    }
     views.volumes.get(name).copied().with_context(|| {
         format!(
             "the cluster has no volume {name}: check the name with `shoal volume ls`, or add a local volume to the \

@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::BackupSchedule;
 use shoal_cluster::intent::model::object::{Data, DataKind, Network, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::{ServiceId, Views};
 use shoal_engine::volumes::Marks;
 
 use self::encoding::{Encoded, Secret};
@@ -36,6 +36,7 @@ use super::target::Target;
 use crate::cluster::ClusterAccess;
 use crate::describe::attempts;
 use crate::describe::names::node_name;
+use crate::volumes::anonymous;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -73,6 +74,16 @@ struct SavedService {
     /// Whether the service is a one-time task that has completed. Earlier releases did not record this.
     #[serde(default)]
     has_completed: bool,
+    /// The claimed anonymous volumes, which no spec names.
+    #[serde(default)]
+    anonymous_volumes: Vec<VolumeName>,
+}
+
+impl SavedService {
+    /// Returns `true` if the service mounts a named or an anonymous volume.
+    fn mounts_volume(&self, name: &VolumeName) -> bool {
+        self.spec.0.mounts_volume(name) || self.anonymous_volumes.contains(name)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -116,8 +127,12 @@ impl State {
 
         let mut services: Vec<&Service> = views.services.iter().collect();
         services.sort_by_key(|service| service.created_ms);
+        let mut claimed: BTreeMap<ServiceId, Vec<VolumeName>> = BTreeMap::new();
+        for (name, service) in anonymous::claimed(views) {
+            claimed.entry(service.id).or_default().push(name.clone());
+        }
         for service in services {
-            state.add_service(cluster, views, service)?;
+            state.add_service(cluster, views, service, claimed.remove(&service.id).unwrap_or_default())?;
         }
 
         for (name, holder) in &views.volumes {
@@ -142,7 +157,13 @@ impl State {
         self.targets.iter().find(|target| target.name == *name)
     }
 
-    fn add_service(&mut self, cluster: &ClusterAccess, views: &Views, service: &Service) -> anyhow::Result<()> {
+    fn add_service(
+        &mut self,
+        cluster: &ClusterAccess,
+        views: &Views,
+        service: &Service,
+        anonymous_volumes: Vec<VolumeName>,
+    ) -> anyhow::Result<()> {
         let spec = views.saved_spec(service);
 
         let mut versions = Vec::new();
@@ -167,7 +188,7 @@ impl State {
         }
 
         let has_completed = has_completed(views, service, &spec);
-        self.services.push(SavedService { spec: Encoded(spec), versions, has_completed });
+        self.services.push(SavedService { spec: Encoded(spec), versions, has_completed, anonymous_volumes });
         Ok(())
     }
 }

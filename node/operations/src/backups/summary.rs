@@ -100,11 +100,12 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
         .max_by_key(|(started_ms, _)| *started_ms)
 }
 
-/// Returns the volumes of a slot whose node is not up.
+/// Returns the named and anonymous volumes of a slot whose node is not up. Homes have no backups, and are left out.
 pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeName> {
     let (_, task) = views.effective(service);
-    let volumes = task.container.volumes_of_slot(slot);
-    volumes.filter(|name| views.volumes.get(name).is_some_and(|node| !is_up(views, node))).collect()
+    let mut claims = views.claims().of_slot(service, task, slot);
+    claims.retain(|(name, node)| views.volumes.contains_key(name) && !is_up(views, node));
+    claims.into_iter().map(|(name, _)| name).collect()
 }
 
 /// Says how much of a volume's data would survive the loss of its node.

@@ -9,9 +9,10 @@ use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::InventoryRequest;
 
-use super::VolumeAccess;
+use super::homes::{self, HomeRefusal};
 use super::inventories::{self, Inventories};
 use super::move_plan::{self, MovePlan};
+use super::{VolumeAccess, anonymous};
 use crate::describe::names::{node_name, slot_name};
 
 /// The time that a node spends on measuring the volumes. Free space is not checked for a volume that takes longer.
@@ -49,6 +50,13 @@ pub enum MoveRefusal {
     Share(VolumeName),
     #[error("volume {name} is a local volume: add it to the cluster with `shoal volume place {name} {node}` first")]
     LocalVolume { name: VolumeName, node: Name },
+    #[error(
+        "volume {name} does not tie service {service} to a node, so it is not moved: only an anonymous volume that a \
+         single replica has changed is. To copy its files, use `shoal volume export --node NODE {name}`"
+    )]
+    Unclaimed { name: VolumeName, service: Name },
+    #[error(transparent)]
+    Home(#[from] HomeRefusal),
     #[error("cannot move volume {name} to {node}: {}", .problems.join("; "))]
     Unsuitable { name: VolumeName, node: String, problems: Vec<String> },
     #[error("cannot move volume {0}: no other node accepts tasks")]
@@ -63,10 +71,14 @@ pub async fn check(
     force: bool,
 ) -> Result<CheckedMove, MoveRefusal> {
     let views = node.cluster.views();
+    homes::reject(&views, &name)?;
     if views.shares.contains_key(&name) {
         return Err(MoveRefusal::Share(name));
     }
     if !views.volumes.contains_key(&name) {
+        if let Some((service, _)) = anonymous::user(&views, &name) {
+            return Err(MoveRefusal::Unclaimed { name, service: service.spec.name.clone() });
+        }
         if node.volumes.is_local(&name) {
             return Err(MoveRefusal::LocalVolume { name, node: node.cluster.about.name.clone() });
         }

@@ -1,15 +1,17 @@
 //! Decides which volumes move together, and whether their services could run on the destination.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use shoal_api::units::size;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_cluster::intent::model::service::{Mode, Service};
+use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_engine::executor;
 use shoal_engine::volumes::inventory::StoredCopy;
 use shoal_engine::volumes::users;
 
+use super::homes;
 use super::inventories::{Inventories, is_up};
 use crate::describe::advice::Change;
 use crate::describe::names::node_name;
@@ -36,7 +38,9 @@ impl MovePlan {
         let mut slots = BTreeSet::new();
         for service in views.services.iter().filter(|service| service.spec.mode == Mode::Replicated) {
             let (_, task) = views.effective(service);
-            let moves = |slot: &u32| task.container.volumes_of_slot(*slot).any(|name| volumes.contains_key(&name));
+            let moves = |slot: &u32| {
+                views.claims().of_slot(service, task, *slot).iter().any(|(name, _)| volumes.contains_key(name))
+            };
             slots.extend((1..=service.spec.replicas).filter(moves).map(|slot| (service.id, slot)));
         }
         Self { to, volumes, slots }
@@ -88,12 +92,28 @@ impl MovePlan {
             }
         }
 
+        for (_, home) in self.homes_elsewhere(views).iter().filter_map(|name| views.homes.get(name)) {
+            problems.push(format!(
+                "service {} also needs the host path {}, whose files shoal does not copy: first {}",
+                home.service,
+                home.path,
+                homes::steps(home, &node_name(views, &self.to))
+            ));
+        }
+
         if problems.is_empty() {
             problems.extend(self.services(views).filter_map(|service| self.obstacle(views, service)));
             problems.extend(self.lack_of_capacity(views));
             problems.dedup();
         }
         problems
+    }
+
+    /// Returns the homes that would keep the slots of the volumes away from the destination.
+    fn homes_elsewhere(&self, views: &Views) -> BTreeSet<VolumeName> {
+        let mut names: BTreeSet<VolumeName> = self.volumes.keys().flat_map(|name| needed_with(views, name)).collect();
+        names.retain(|name| views.homes.get(name).is_some_and(|(node, _)| *node != self.to));
+        names
     }
 
     /// Explains why a service cannot stop now, or could not run on the destination even if that node had room.
@@ -224,8 +244,33 @@ fn together_with(views: &Views, name: &VolumeName) -> BTreeSet<VolumeName> {
         for spec in views.specs_in_use().filter(|spec| !spec.mode.is_global() && spec.mounts_volume(&next)) {
             pending.extend(spec.volumes_with(&next).into_iter().filter(|other| group.insert(other.clone())));
         }
+
+        let volumes = needed_with(views, &next).into_iter().filter(|other| views.volumes.contains_key(other));
+        pending.extend(volumes.filter(|other| group.insert(other.clone())));
     }
     group
+}
+
+/// Returns the claimed volumes and the homes of all slots that mount a volume.
+fn needed_with(views: &Views, name: &VolumeName) -> BTreeSet<VolumeName> {
+    let mut names = BTreeSet::new();
+    for service in views.services.iter() {
+        let is_owner = service.anonymous_slot(name).is_some();
+        for spec in views.in_use(service).filter(|spec| is_owner || spec.may_mount_volume(name)) {
+            for slot in slots_with_data(spec) {
+                let claims = views.claims().of_slot(service, &spec.task, slot);
+                if claims.iter().any(|(claimed, _)| claimed == name) {
+                    names.extend(claims.into_iter().map(|(claimed, _)| claimed));
+                }
+            }
+        }
+    }
+    names
+}
+
+/// The data of a stopped service must stay together too, or the service could not start again.
+fn slots_with_data(spec: &ServiceSpec) -> Range<u32> {
+    if spec.mode == Mode::Replicated && spec.replicas == 0 { 1..2 } else { spec.slot_numbers() }
 }
 
 /// Returns a move to each node that accepts tasks, with the best destination first: the node with the fewest tasks of
@@ -252,6 +297,8 @@ mod tests {
     use shoal_engine::volumes::inventory::Inventory;
 
     use super::*;
+    use crate::volumes::anonymous::tests::volume_of;
+    use crate::volumes::homes::tests::add_home;
     use crate::volumes::inventories::InventoryError;
 
     fn name(text: &str) -> VolumeName {
@@ -280,6 +327,31 @@ mod tests {
         assert_eq!(plan.slots.len(), 4);
         assert_eq!(plan.problems(&views), [""; 0]);
         assert_eq!(candidates(&views, &name("data")), [plan]);
+    }
+
+    #[test]
+    fn anonymous_volume_moves_with_the_named_volumes_of_its_slot() {
+        for replicas in [1, 0] {
+            let mut views = cluster();
+            views.services[0].spec.replicas = replicas;
+            let anonymous = volume_of(&views.services[0], 1);
+            views.volumes.insert(anonymous.clone(), node(1));
+
+            let plan = MovePlan::new(&views, &name("logs"), node(2));
+            assert!(plan.volumes.contains_key(&anonymous), "{replicas}");
+            assert_eq!(MovePlan::new(&views, &anonymous, node(2)), plan, "{replicas}");
+        }
+    }
+
+    #[test]
+    fn volume_moves_only_to_the_home_of_its_slot() {
+        let problems = |node_of_home| {
+            let mut views = cluster();
+            add_home(&mut views, 0, "/srv/db", node_of_home);
+            MovePlan::new(&views, &name("logs"), node(2)).problems(&views).join("; ")
+        };
+        assert!(problems(1).contains("`shoal volume place --force db.1.host.srv.db node-b`"), "{}", problems(1));
+        assert_eq!(problems(2), "");
     }
 
     #[test]

@@ -4,6 +4,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::users;
 
+use super::anonymous;
 use super::inventories::{Inventories, is_up};
 use crate::describe::names::node_name;
 
@@ -44,6 +45,9 @@ pub fn refusal(views: &Views, name: &VolumeName, to: NodeId, inventories: &Inven
             format!(
                 "The data is on {holder}, which is not up: start it, or restore a backup with `shoal volume import`"
             )
+        }
+        None if anonymous::is_left_behind(views, name, to) => {
+            "Its slot runs on another node, with that node's copy".to_owned()
         }
         None if data_on(&to).is_some() => return None,
         None => {

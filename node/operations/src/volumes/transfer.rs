@@ -4,8 +4,8 @@ use std::io;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
-use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::name::Name;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::tasks::{
@@ -98,15 +98,21 @@ impl Staged {
 
 /// Returns an error if a task uses the volume or is about to.
 pub fn check_unused(views: &Views, name: &VolumeName) -> Result<(), TransferError> {
-    let mounts = |task: &TaskSpec, slot| task.container.volumes_of_slot(slot).any(|mounted| mounted == *name);
+    let mounts = |service: &Service, task: &TaskSpec, slot| {
+        task.container.volumes_of_slot(slot).any(|mounted| mounted == *name)
+            || views.claims().uses_anonymous(service, task, slot, name)
+    };
     let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
     let running = live.filter_map(|task| {
-        service_of(views, task)
-            .filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(|spec| mounts(spec, task.report.slot)))
+        service_of(views, task).filter(|of| {
+            tasks::spec_of(of, task.report.revision).is_some_and(|spec| mounts(of, spec, task.report.slot))
+        })
     });
 
-    let wanted =
-        views.services.iter().filter(|it| views.assignments.slots(&it.id).any(|(slot, _)| mounts(&it.spec.task, slot)));
+    let wanted = views
+        .services
+        .iter()
+        .filter(|it| views.assignments.slots(&it.id).any(|(slot, _)| mounts(it, &it.spec.task, slot)));
     match running.chain(wanted).next().map(|service| &service.spec.name) {
         Some(user) => Err(TransferError::InUse { name: name.clone(), service: user.clone() }),
         None => Ok(()),
@@ -131,9 +137,18 @@ pub fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
 
 #[cfg(test)]
 mod tests {
+    use shoal_engine::testing::cluster::views;
     use tokio::sync::mpsc;
 
     use super::*;
+    use crate::volumes::anonymous::tests::volume_of;
+
+    #[test]
+    fn anonymous_volume_is_in_use_while_its_slot_runs() {
+        let views = views();
+        assert!(check_unused(&views, &volume_of(&views.services[1], 1)).is_err());
+        assert!(check_unused(&views, &volume_of(&views.services[0], 1)).is_ok());
+    }
 
     #[tokio::test]
     async fn end_of_an_interrupted_archive_is_not_sent() {

@@ -18,7 +18,7 @@ use shoal_engine::container::description::Summary;
 use shoal_engine::container::signed;
 use shoal_images::disk::tree_bytes_until;
 use shoal_images::{Digest, Image};
-use shoal_operations::volumes::VolumeAccess;
+use shoal_operations::volumes::{VolumeAccess, anonymous};
 use shoal_sys::readers::{self, Caller};
 
 use self::totals::Totals;
@@ -171,7 +171,8 @@ fn of_volumes(node: &VolumeAccess, shown: Vec<ShownVolume>, caller: &Caller) -> 
 
     let users = |name: VolumeName| {
         let by_template = templated.iter().filter(|spec| spec.mounts_volume(&name)).count();
-        mounted.get(&name).copied().unwrap_or_default() + by_template + node.volumes.references.count(&name)
+        let by_slot = usize::from(anonymous::kept_for(&views, &name, node.cluster.about.id).is_some());
+        mounted.get(&name).copied().unwrap_or_default() + by_template + by_slot + node.volumes.references.count(&name)
     };
     let counted = shown.into_iter().map(|shown| {
         let size = signed(tree_bytes_until(Path::new(&shown.mountpoint), || caller.has_left()));

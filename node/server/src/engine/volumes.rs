@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 pub(crate) mod cluster;
 mod create;
+mod home;
 pub(crate) mod place;
 mod plugin;
 pub(crate) mod relocate;
@@ -25,7 +26,7 @@ use shoal_engine::volumes::{About, Volume, VolumeError, Volumes};
 use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::waits;
-use shoal_operations::volumes::VolumeAccess;
+use shoal_operations::volumes::{VolumeAccess, anonymous, homes};
 
 use super::containers;
 use crate::http::body::Parsed;
@@ -53,6 +54,8 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
     let volumes = listed(&node).await?;
     let views = node.cluster.views();
     let used = if dangling.is_some() { used(&node).await? } else { BTreeSet::new() };
+    let is_needed =
+        |name: &VolumeName| used.contains(name) || anonymous::kept_for(&views, name, node.cluster.about.id).is_some();
 
     let mut all: BTreeMap<VolumeName, ShownVolume> =
         volumes.iter().map(|volume| (volume.name.clone(), show(&views, &node.cluster, volume))).collect();
@@ -64,7 +67,7 @@ pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Re
         named(name.as_str())
             && filters.any("driver", |driver| driver == volume.driver)
             && filters.labels("label", in_map(&volume.labels))
-            && dangling.is_none_or(|dangling| dangling != used.contains(name))
+            && dangling.is_none_or(|dangling| dangling != is_needed(name))
     });
 
     let volumes = chosen.map(|(_, volume)| for_caller(volume)).collect();
@@ -86,6 +89,7 @@ async fn inspect(State(node): State<VolumeAccess>, Segment(name): Segment) -> Re
     let name = parse(&name).map_err(missing)?;
     find(&node, &name)
         .await?
+        .or_else(|| home::find(&node.cluster.views(), &name))
         .map(for_caller)
         .map(Json)
         .ok_or_else(|| missing(not_here(&node.cluster.views(), &node.cluster, &name)))
@@ -103,6 +107,7 @@ async fn update(
     node.cluster.check_manager()?;
 
     let name = parse(&name).map_err(|_| ApiError::not_found("volume", &name))?;
+    homes::reject(&node.cluster.views(), &name)?;
     if find(&node, &name).await?.is_none() && !node.cluster.views().volumes.contains_key(&name) {
         return Err(ApiError::not_found("volume", name.as_str()));
     }
@@ -156,8 +161,8 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
     VolumeName::new(name).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// Returns the volumes in use: all volumes that a service or a standalone container mounts, and the volumes of this
-/// node's live tasks, which may run an older spec.
+/// Returns the volumes in use: all named volumes that a service or a standalone container mounts, and the volumes of
+/// this node's live tasks, which may run an older spec.
 async fn used(node: &VolumeAccess) -> Result<BTreeSet<VolumeName>, ApiError> {
     let views = node.cluster.views();
     let mut used: BTreeSet<VolumeName> = views.specs_in_use().flat_map(|spec| spec.volumes()).collect();

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use shoal_api::backups::Restore;
 use shoal_api::plan_table;
 use shoal_cluster::intent::model::backups::BackupSpec;
@@ -13,6 +13,7 @@ use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::{Command, NewObject, NodeId, ObjectId, Views};
@@ -28,9 +29,10 @@ use crate::backups::destination::{Destination, Replacement, copy_on};
 use crate::backups::groups::Groups;
 use crate::backups::history::{self, Chosen};
 use crate::backups::progress::Progress;
-use crate::backups::restore::can_run;
+use crate::backups::restore::{advice_for_successor, can_run};
 use crate::describe::names::node_name;
 use crate::describe::waits;
+use crate::volumes::anonymous;
 use crate::volumes::inventories::is_up;
 
 /// The plan for one object.
@@ -254,6 +256,10 @@ impl<'a> Planner<'a> {
         let mut steps = BTreeMap::new();
         let mut backups = Vec::new();
         for name in self.state.volumes.keys().filter(|name| self.scope.has_volume(name)) {
+            if let Some(step) = self.superseded_volume(name) {
+                steps.insert(name.clone(), step);
+                continue;
+            }
             if let Some(holder) = self.views.volumes.get(name) {
                 steps.insert(name.clone(), self.existing_volume(name, holder));
                 continue;
@@ -266,12 +272,9 @@ impl<'a> Planner<'a> {
         }
 
         let schedules = self.state.schedules.iter().map(|schedule| &schedule.0.spec).collect();
-        history::align(
-            &mut backups,
-            None,
-            &Groups { services: self.state.specs().collect(), schedules },
-            self.progress,
-        );
+        let anonymous = self.state.services.iter().flat_map(|service| &service.anonymous_volumes).collect();
+        let groups = Groups { services: self.state.specs().collect(), anonymous, schedules };
+        history::align(&mut backups, None, &groups, self.progress);
 
         let mut planned = BTreeMap::new();
         for (name, chosen) in backups {
@@ -285,6 +288,25 @@ impl<'a> Planner<'a> {
                 .providing(&name)
         });
         steps.collect()
+    }
+
+    /// Returns the step for an anonymous volume that its service does not mount, because it was created again.
+    fn superseded_volume(&self, name: &VolumeName) -> Option<anyhow::Result<Step<'a>>> {
+        if !self.state.services.iter().any(|service| service.anonymous_volumes.contains(name)) {
+            return None;
+        }
+        let advice = advice_for_successor(self.views, name)?;
+        if !self.state.volumes[name].has_backup {
+            return Some(Ok(Step::skip("volume", name, "it has no backup, and its service was created again")));
+        }
+
+        // The operator may have followed the advice already, and must then be able to finish the restore.
+        let has_data = anonymous::successor(self.views, name).is_some_and(|new| self.views.volumes.contains_key(&new));
+        Some(if has_data || self.request.empty_volumes {
+            Ok(Step::skip("volume", name, advice))
+        } else {
+            Err(anyhow!(advice))
+        })
     }
 
     fn existing_volume(&self, name: &VolumeName, holder: &NodeId) -> anyhow::Result<Step<'a>> {
@@ -308,7 +330,7 @@ impl<'a> Planner<'a> {
     fn volume_without_backup(&self, name: &VolumeName) -> anyhow::Result<Step<'a>> {
         let had_backup = self.state.volumes[name].has_backup;
         let lack = if had_backup { "its backups are in a target that is lost" } else { "it has no backup" };
-        let is_used = self.state.specs().any(|spec| spec.mounts_volume(name));
+        let is_used = self.state.services.iter().any(|service| service.mounts_volume(name));
         ensure!(self.request.empty_volumes || !is_used, "{lack}: use --empty-volumes to start without it");
         Ok(Step::skip("volume", name, lack))
     }
@@ -355,7 +377,7 @@ impl<'a> Planner<'a> {
 
         let mut places = Vec::new();
         for volume in volumes {
-            let Some(name) = volume.provides.as_ref().filter(|name| spec.mounts_volume(name)) else { continue };
+            let Some(name) = volume.provides.as_ref().filter(|name| service.mounts_volume(name)) else { continue };
             match &volume.action {
                 Action::Fail => return step(Action::Fail).with_note(format!("it needs volume {name}")),
                 Action::Volume(replacement) => places.push((name, replacement.destination.at)),
@@ -366,9 +388,7 @@ impl<'a> Planner<'a> {
             return step(Action::Service { saved: service, can_start: false }).with_note(obstacle);
         }
 
-        let has_own_volumes = spec.mode.is_global() && spec.task.container.volumes().next().is_some();
-        let note = if has_own_volumes { "the volumes that it has on each node are not restored" } else { "" };
-        step(Action::Service { saved: service, can_start: true }).with_note(note)
+        step(Action::Service { saved: service, can_start: true }).with_note(data_left_out(spec))
     }
 
     /// Says why a task of a service could not be placed. `places` has the node of each of its volumes.
@@ -438,6 +458,20 @@ impl<'a> Planner<'a> {
         }
         steps
     }
+}
+
+/// Describes the data of a service that no backup has.
+fn data_left_out(spec: &ServiceSpec) -> String {
+    let mut notes = Vec::new();
+    if spec.mode.is_global() && spec.task.container.volumes().next().is_some() {
+        notes.push("the volumes that it has on each node are not restored".to_owned());
+    }
+    for (_, class) in spec.task.container.classified() {
+        if let MountClass::HostPath(path) = class {
+            notes.push(format!("the files in the host path {path} are not restored"));
+        }
+    }
+    notes.join("; ")
 }
 
 /// Names the service that has taken over the data of a service since the backup, for example under a new name.

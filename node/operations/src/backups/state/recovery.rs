@@ -19,6 +19,7 @@ use super::{SavedService, State};
 use crate::backups::choice::Fork;
 use crate::backups::history::{Chosen, Opened};
 use crate::backups::progress::Progress;
+use crate::backups::restore::advice_for_successor;
 use crate::backups::summary::ago;
 use crate::backups::target::Target;
 use crate::backups::{BackupAccess, choose, destination, images, lineage};
@@ -159,7 +160,9 @@ impl Recovery<'_> {
 
     async fn restore_service(&mut self, service: &SavedService, can_start: bool) -> anyhow::Result<()> {
         let mut spec = Box::new(service.spec.0.clone());
-        if let Some(volume) = self.missing.iter().find(|volume| scope::mounts(&spec, volume)) {
+        if let Some(volume) =
+            self.missing.iter().find(|volume| scope::mounts(&spec, volume) || service.mounts_volume(volume))
+        {
             bail!("it needs volume {volume}");
         }
 
@@ -177,6 +180,10 @@ impl Recovery<'_> {
 
         let starting = (can_start && !spec.mode.is_job()).then(|| spec.name.to_string());
         self.apply(Command::Backup(BackupCommand::RestoreService { spec, contents })).await?;
+        let views = self.node.cluster().views();
+        if let Some(advice) = service.anonymous_volumes.iter().find_map(|name| advice_for_successor(&views, name)) {
+            bail!(advice);
+        }
         self.services.extend(starting);
         Ok(())
     }

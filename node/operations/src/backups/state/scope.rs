@@ -9,12 +9,12 @@ use shoal_cluster::intent::model::object::{Data, DataKind, Network};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 
-use super::State;
+use super::{SavedService, State};
 
 pub(super) struct Scope<'a> {
     stacks: &'a [String],
     /// `None` selects everything.
-    services: Option<Vec<&'a ServiceSpec>>,
+    services: Option<Vec<&'a SavedService>>,
 }
 
 impl<'a> Scope<'a> {
@@ -38,7 +38,9 @@ impl<'a> Scope<'a> {
         }
 
         let is_named = |spec: &ServiceSpec| request.services.iter().any(|name| name == spec.name.as_str());
-        scope.services = Some(state.specs().filter(|spec| is_named(spec) || scope.is_in_stack(&spec.labels)).collect());
+        let is_selected = |spec: &ServiceSpec| is_named(spec) || scope.is_in_stack(&spec.labels);
+        let selected = state.services.iter().filter(|service| is_selected(&service.spec.0)).collect();
+        scope.services = Some(selected);
         Ok(scope)
     }
 
@@ -61,11 +63,11 @@ impl<'a> Scope<'a> {
     }
 
     pub(super) fn has_volume(&self, name: &VolumeName) -> bool {
-        self.any(|spec| mounts(spec, name))
+        self.any(|spec| mounts(spec, name)) || self.services.iter().flatten().any(|service| service.mounts_volume(name))
     }
 
     fn any(&self, needs: impl Fn(&ServiceSpec) -> bool) -> bool {
-        self.services.as_ref().is_none_or(|services| services.iter().any(|spec| needs(spec)))
+        self.services.as_ref().is_none_or(|services| services.iter().any(|service| needs(&service.spec.0)))
     }
 
     fn is_in_stack(&self, labels: &BTreeMap<String, String>) -> bool {

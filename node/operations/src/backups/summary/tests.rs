@@ -3,12 +3,15 @@
 use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::backups::{BackupResult, BackupSpec, BackupSuccess, Findings, Retention};
 use shoal_cluster::intent::model::object::ObjectName;
+use shoal_cluster::intent::model::service::container::Mount;
 use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::plan::backups::Work;
 use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_engine::testing::cluster::{node, views};
 
 use super::*;
+use crate::volumes::anonymous::tests::volume_of;
+use crate::volumes::homes::tests::add_home;
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -54,6 +57,22 @@ fn success(on: u8, started_ms: u64) -> BackupResult {
         success: Some(BackupSuccess { snapshot: String::new(), started_ms, bytes: 1, paused_ms: 0 }),
         ..BackupResult::empty(ObjectId([1; 16]), node(on))
     }
+}
+
+#[test]
+fn anonymous_volume_needs_a_backup_like_a_named_volume() {
+    let mut views = scheduled(3, &[]);
+    let named = VolumeName::new("data").unwrap();
+    let anonymous = volume_of(&views.services[0], 1);
+    let mount = Mount { target: "/named".to_owned(), ..Mount::volume(named.clone()) };
+    views.services[0].spec.task.container.mounts = vec![mount];
+    views.volumes.insert(anonymous.clone(), node(3));
+    add_home(&mut views, 0, "/srv/db", 3);
+
+    assert_eq!(list(&views, 0).unscheduled, [anonymous.to_string()]);
+    assert_eq!(lost_volumes(&views, &views.services[0], 1), [named.clone(), anonymous.clone()]);
+    assert!(Groups::of(&views).companions(&anonymous).contains(&named));
+    assert!(Groups::of(&views).companions(&named).contains(&anonymous));
 }
 
 #[test]

@@ -13,9 +13,9 @@ use shoal_cluster::NodeId;
 use shoal_engine::tasks::{Session, SessionOutput, VolumeRequest};
 use shoal_engine::volumes::users;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::import::{self, ImportError};
 use shoal_operations::volumes::transfer::{TransferError, open, output};
+use shoal_operations::volumes::{VolumeAccess, anonymous, homes};
 
 use super::parse;
 use crate::http::body::drain;
@@ -32,6 +32,7 @@ pub(crate) async fn export(
     let name = parse(&name)?;
     super::plugin::reject(&node, &name)?;
     let views = node.cluster.views();
+    homes::reject(&views, &name)?;
     let requested = named(&node.cluster, &params)?;
     if requested.is_none() && users::is_share(&views, &name) {
         return Err(ApiError::Conflict(format!(
@@ -40,7 +41,8 @@ pub(crate) async fn export(
         )));
     }
 
-    let at = requested.or(views.volumes.get(&name).copied()).unwrap_or(node.cluster.about.id);
+    let current = views.volumes.get(&name).copied().or_else(|| anonymous::node_of_slot(&views, &name));
+    let at = requested.or(current).unwrap_or(node.cluster.about.id);
     let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
     snapshot_response(open(&node.cluster, at, VolumeRequest::Snapshot { name, pause_ms }).await?).await
 }
@@ -91,6 +93,7 @@ pub(crate) async fn import(
     let imported = async {
         let name = parse(&name)?;
         super::plugin::reject(&node, &name)?;
+        homes::reject(&node.cluster.views(), &name)?;
         let force = params.flag("force");
         let at = import::destination(&node.cluster, &name, named(&node.cluster, &params)?, force)?;
         Ok(import::write(&node, &name, at, force, (&mut archive).map_err(io::Error::other)).await?)

@@ -9,10 +9,10 @@ use shoal_api::volumes::ShownVolume;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 use shoal_engine::volumes::inventory::{InventoryRequest, StoredCopy};
-use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::inventories::{self, Inventories, is_up};
+use shoal_operations::volumes::{VolumeAccess, anonymous, homes};
 
-use super::{DRIVER, FILTERS, parse};
+use super::{DRIVER, FILTERS, home, parse};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::Params;
@@ -89,6 +89,7 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
         lost: !is_up(views, &id),
         bytes: copy.and_then(|copy| copy.bytes),
         labels: copy.map_or_default(|copy| copy.labels.clone()),
+        services: anonymous::kept_for(views, name, id).map(|user| user.spec.name.to_string()).into_iter().collect(),
         ..ClusterVolume::default()
     };
     let other_copy = |(id, copy): (NodeId, &StoredCopy)| VolumeCopy {
@@ -119,7 +120,9 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
     let local: BTreeMap<&str, &ShownVolume> = local.iter().map(|shown| (shown.name.as_str(), shown)).collect();
     let services = services_by_volume(views);
     for volume in &mut volumes {
-        volume.services = services.get(&volume.name).into_iter().flatten().cloned().collect();
+        if let Some(services) = services.get(&volume.name) {
+            volume.services = services.iter().cloned().collect();
+        }
         let shown = local.get(volume.name.as_str());
         if let Some(shown) = shown.filter(|shown| volume.here || volume.node.is_none() || shown.driver != DRIVER) {
             volume.driver.clone_from(&shown.driver);
@@ -135,11 +138,12 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
         volume.containers = containers.get(&(volume.name.clone(), volume.node.clone())).copied().unwrap_or(0);
     }
 
+    volumes.extend(home::list(views, own));
     volumes.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     volumes
 }
 
-/// Returns the names of the services that mount each volume.
+/// Returns the names of the services that mount each named volume, each claimed anonymous volume and each home.
 pub(crate) fn services_by_volume(views: &Views) -> BTreeMap<String, BTreeSet<String>> {
     let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for spec in views.specs_in_use() {
@@ -147,11 +151,18 @@ pub(crate) fn services_by_volume(views: &Views) -> BTreeMap<String, BTreeSet<Str
             services.entry(name.to_string()).or_default().insert(spec.name.to_string());
         }
     }
+
+    let of_anonymous = views.volumes.keys().filter_map(|name| Some((name, anonymous::user(views, name)?.0)));
+    let of_homes = views.homes.keys().filter_map(|name| Some((name, homes::user(views, name)?)));
+    for (name, service) in of_anonymous.chain(of_homes) {
+        services.entry(name.to_string()).or_default().insert(service.spec.name.to_string());
+    }
     services
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::intent::model::service::anonymous::volume_name;
     use shoal_cluster::intent::model::service::container::Mount;
     use shoal_engine::testing::cluster::{node, views};
     use shoal_engine::volumes::inventory::Inventory;
@@ -191,6 +202,20 @@ mod tests {
         assert_eq!(volumes[2].services, ["db"]);
         assert_eq!(volumes[2].copies, [VolumeCopy { node: "node-a".to_owned(), here: true, bytes: Some(1) }]);
         assert!(volumes[3].lost && !volumes[2].lost);
+    }
+
+    #[test]
+    fn unclaimed_anonymous_volume_has_its_service_only_on_the_node_of_its_slot() {
+        let mut views = views();
+        let web = views.services[1].clone();
+        let name = volume_name(&web.spec.name, &web.id, 2, "/data");
+        views.assignments = [((web.id, 2), node(2))].into_iter().collect();
+        let inventory = Inventory { volumes: [(name, StoredCopy::default())].into(), ..Default::default() };
+        let inventories = [1, 2].map(|number| (node(number), Ok(inventory.clone()))).into();
+
+        let volumes = merge(&views, node(1), &inventories, &[]);
+        let rows: Vec<_> = volumes.iter().map(|volume| (volume.node.as_deref(), volume.services.len())).collect();
+        assert_eq!(rows, [(Some("node-a"), 0), (Some("node-b"), 1)]);
     }
 
     #[test]

@@ -7,12 +7,12 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::VolumeCreateRequest;
 use shoal_api::volumes::ShownVolume;
-use shoal_cluster::Command;
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_cluster::{Command, Views};
 use shoal_engine::volumes::About;
 use shoal_engine::volumes::driver::Driver;
 use shoal_engine::volumes::local::{ANONYMOUS_LABEL, Placement, Wanted, anonymous_name};
-use shoal_operations::volumes::VolumeAccess;
+use shoal_operations::volumes::{VolumeAccess, anonymous, homes};
 
 use super::{DRIVER, blocking, emit, find, parse, plugin, share, show};
 use crate::http::body::Parsed;
@@ -43,6 +43,7 @@ pub(super) async fn create(
         }
     };
     About::new(labels.clone()).encode()?;
+    check_name(&node.cluster.views(), &name)?;
 
     let is_plugin = spec::names_plugin(request.driver.as_deref());
     let options = request.driver_opts;
@@ -60,6 +61,19 @@ pub(super) async fn create(
         create_directory(&node, name, labels).await?
     };
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Rejects the names of homes and anonymous volumes. An empty volume with such a name would take a slot off its data.
+fn check_name(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
+    homes::reject(views, name)?;
+    match anonymous::user(views, name) {
+        Some((service, _)) => Err(ApiError::Conflict(format!(
+            "{name} is an anonymous volume of service {}, which creates it: choose another name, or fill the volume \
+             with `shoal volume import`",
+            service.spec.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Returns `true` if this node cannot record a volume in the cluster.

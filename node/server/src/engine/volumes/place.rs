@@ -1,4 +1,4 @@
-//! Handles `POST /shoal/volumes/{name}`, which assigns a volume to a node without copying its data.
+//! Handles `POST /shoal/volumes/{name}`, which assigns a volume or a home to a node without copying its data.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -6,7 +6,7 @@ use shoal_api::volumes::PlaceVolume;
 use shoal_cluster::Command;
 use shoal_engine::volumes::inventory::InventoryRequest;
 use shoal_operations::volumes::place::refusal;
-use shoal_operations::volumes::{VolumeAccess, inventories};
+use shoal_operations::volumes::{VolumeAccess, homes, inventories};
 
 use super::parse;
 use crate::http::body::Parsed;
@@ -26,6 +26,7 @@ pub(crate) async fn place(
     let name = parse(&name)?;
     super::plugin::reject(&node, &name)?;
 
+    homes::check_place(&node.cluster.views(), &name, to, params.flag("force"))?;
     if !params.flag("force") {
         let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
         let inventories = inventories::of_all(&node, &request).await;

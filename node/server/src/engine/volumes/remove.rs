@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::VolumePruneResponse;
+use shoal_cluster::intent::model::service::anonymous::owner;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::events::Kind;
@@ -14,11 +15,11 @@ use shoal_engine::volumes::copies::COPY_OF_LABEL;
 use shoal_engine::volumes::inventory::{InventoryRequest, disk_usage};
 use shoal_engine::volumes::local::ANONYMOUS_LABEL;
 use shoal_engine::volumes::{Volume, users};
-use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::inventories::{self, is_up};
 use shoal_operations::volumes::transfer::{finish, open};
+use shoal_operations::volumes::{VolumeAccess, anonymous};
 
-use super::{DRIVER, blocking, emit, is_namesake, local, not_here, parse, plugin, used};
+use super::{DRIVER, blocking, emit, home, is_namesake, local, not_here, parse, plugin, used};
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
@@ -35,8 +36,11 @@ pub(crate) async fn remove(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let name = parse(&name)?;
+    // A standalone container can have created a local volume with the name of a home.
+    let is_home = node.cluster.views().homes.contains_key(&name) && !node.volumes.is_local(&name);
     match plugin::find(&node, &name) {
         Some(volume) => plugin::remove(&node, &name, &volume.driver, params.flag("force")).await?,
+        None if is_home => home::remove(&node, name, params.flag("force")).await?,
         None => remove_one(&node, name, params.flag("force")).await?,
     }
     Ok(StatusCode::NO_CONTENT)
@@ -50,15 +54,24 @@ pub(crate) async fn remove_copy(
 ) -> Result<StatusCode, ApiError> {
     let name = parse(&name)?;
     let views = node.cluster.views();
+    if views.homes.contains_key(&name) {
+        return Err(ApiError::Conflict(format!("{name} is a home, which has no copies: omit --node")));
+    }
     let at = lookup::node(&views, node.cluster.about.id, params.text("node").unwrap_or_default())?.id;
     let holder = views.volumes.get(&name).copied();
     if holder == Some(at) {
         plugin::reject(&node, &name)?;
     }
 
-    let is_spare = holder.is_some_and(|holder| holder != at) && users::global_service(&views, &name).is_none();
+    let is_needed = if anonymous::user(&views, &name).is_some() {
+        let is_mounted_by_name = views.specs_in_use().any(|spec| spec.mounts_volume(&name));
+        anonymous::is_used_on(&views, &name, at) || (is_mounted_by_name && holder == Some(at))
+    } else {
+        let is_spare = holder.is_some_and(|holder| holder != at) && users::global_service(&views, &name).is_none();
+        !is_spare && !users::services(&views, &name).is_empty()
+    };
     let has_task = users::live_tasks(&views, &name).iter().any(|task| task.node == at);
-    if has_task || !is_spare && !users::services(&views, &name).is_empty() {
+    if has_task || is_needed {
         return Err(in_use(&views, &name));
     }
 
@@ -99,7 +112,8 @@ async fn remove_one(node: &VolumeAccess, name: VolumeName, force: bool) -> Resul
     }
 
     node.volumes.references.check_unused(&name)?;
-    if used(node).await?.contains(&name) {
+    let is_of_slot = anonymous::is_used_on(&views, &name, holder.unwrap_or(node.cluster.about.id));
+    if is_of_slot || used(node).await?.contains(&name) {
         return Err(in_use(&views, &name));
     }
 
@@ -235,7 +249,13 @@ fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
         return false;
     }
 
+    // A node that has yet to learn the services would take each of their anonymous volumes for a leftover.
     let name = &volume.name;
+    let may_lack_service = !views.settled && owner(name).is_some();
+    if may_lack_service || anonymous::kept_for(views, name, own).is_some() {
+        return false;
+    }
+
     let has_options = volume.about.options.is_some() || views.shares.contains_key(name);
     let is_copy = match views.volumes.get(name) {
         Some(holder) => *holder != own && !volume.about.is_local,
@@ -246,9 +266,27 @@ fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::ServiceId;
+    use shoal_cluster::intent::model::service::anonymous::volume_name;
     use shoal_engine::volumes::About;
 
     use super::*;
+
+    #[test]
+    fn prune_removes_an_anonymous_volume_only_once_its_service_is_known_to_be_gone() {
+        let mut views = shoal_engine::testing::views();
+        let own = views.tasks[0].node;
+        let name = volume_name(&views.services[0].spec.name, &views.services[0].id, 1, "/data");
+        views.volumes.insert(name.clone(), own);
+        let volume = Volume { name, data: "/data".into(), about: About::default() };
+
+        views.services[0].spec.replicas = 0;
+        assert!(!may_prune(&views, own, &volume));
+        views.services[0].id = ServiceId([99; 16]);
+        assert!(may_prune(&views, own, &volume));
+        views.settled = false;
+        assert!(!may_prune(&views, own, &volume));
+    }
 
     #[test]
     fn prune_keeps_a_volume_whose_records_cannot_be_read() {

@@ -6,6 +6,7 @@ use shoal_api::backups::ShownSchedule;
 use shoal_api::escape;
 use shoal_api::services::STACK_LABEL;
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::home::HomeKind;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::intent::model::service::Service;
@@ -239,12 +240,14 @@ fn volumes(views: &Views, index: &NodeIndex) -> Vec<shown::Volume> {
     let mut services = services_by_volume(views);
     let show = |(name, node): (&VolumeName, &NodeId)| shown::Volume {
         name: name.to_string(),
+        host_path: views.homes.get(name).map(|(_, home)| home.path.clone()),
         node: index.get(node).copied(),
         services: services.remove(name.as_str()).into_iter().flatten().collect(),
         backed_up: backups::last_of_volume(views, name, now_ms())
             .map(|(started_ms, _)| backups::ago(started_ms, now_ms())),
     };
-    views.volumes.iter().map(show).collect()
+    let homes = views.homes.iter().filter(|(_, (_, home))| home.kind != HomeKind::Shared);
+    views.volumes.iter().chain(homes.map(|(name, (node, _))| (name, node))).map(show).collect()
 }
 
 fn networks(views: &Views) -> Vec<shown::Network> {
