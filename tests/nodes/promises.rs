@@ -21,6 +21,7 @@ mod storage;
 mod tasks;
 mod timeline;
 mod world;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::env;

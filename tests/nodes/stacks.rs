@@ -5,6 +5,7 @@ pub(crate) mod ordering;
 pub(crate) mod peers;
 pub(crate) mod rollback;
 pub(crate) mod switching;
+pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
 use std::fs;

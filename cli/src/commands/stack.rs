@@ -22,6 +22,7 @@ mod rollout;
 mod sources;
 mod step;
 mod variables;
+mod volumes;
 mod watch;
 mod writer;
 
@@ -214,6 +215,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     // A worker does not return the full specs of services, so every service would appear to have changed.
     ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
     files::validate_on_node(&stack, client).await?;
+    volumes::check(args.stack.as_str(), &stack, client, output).await?;
 
     let built = builds::run(&stack, &args, client, output).await?;
 
@@ -261,7 +263,12 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     }
 
     let client = &client.in_deployment(args.stack.as_str());
-    apply::deploy(steps, args.stack.as_str(), &stack, &existing, args.wait, client, output).await
+    let code = apply::deploy(steps, args.stack.as_str(), &stack, &existing, args.wait, client, output).await?;
+    if code == ExitCode::SUCCESS && !args.wait.detach && !args.wait.quiet {
+        let names: Vec<&str> = stack.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
+        service::ties::print(&names, client, output).await;
+    }
+    Ok(code)
 }
 
 async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

@@ -200,6 +200,8 @@ fn cluster_routes() -> Router<ApiState> {
         )
         .route("/shoal/stacks/{id}/outdated", get(stacks::outdated))
         .route("/shoal/stacks/{id}/rollback", get(stacks::plan_rollback).post(stacks::roll_back))
+        .route("/shoal/stacks/{id}/validate", post(stacks::volumes::validate))
+        .route("/shoal/stacks/{id}/volumes", post(stacks::volumes::place))
         .route("/shoal/upgrade", post(status::hold_format))
         .route("/shoal/volumes", get(volumes::cluster::list))
         .route("/shoal/volumes/{name}", post(volumes::place::place).merge(delete(volumes::remove::remove_copy)))

@@ -15,6 +15,9 @@ use crate::support::{skip, text, tools};
 pub(super) const REPLICAS: u32 = 3;
 /// Two slots on one node, so that a node that joins is owed one of them.
 pub(super) const FILES_REPLICAS: u32 = 2;
+/// The directories in each machine's `/srv`, for [`Role::Files`] and for [`Role::Directory`].
+pub(super) const COMMON_DIRECTORY: &str = "files";
+pub(super) const OWN_DIRECTORY: &str = "own";
 pub(super) const SITE: &str = "shop.lan";
 pub(super) const VOLUME: &str = "rows";
 pub(super) const PASSWORD: &str = "shop_password";
@@ -59,9 +62,12 @@ impl Application {
         self.directory.join("reports.sock")
     }
 
-    /// Writes the image `app:NUMBER`, which contains its number.
-    pub(super) fn image(&self, number: Number) -> Result<Image> {
-        let config = json!({ "Entrypoint": ["/app"] });
+    /// Writes the image `app:NUMBER`, which contains its number, and may declare `VOLUME /data`.
+    pub(super) fn image(&self, number: Number, has_volume: bool) -> Result<Image> {
+        let mut config = json!({ "Entrypoint": ["/app"] });
+        if has_volume {
+            config["Volumes"] = json!({ "/data": {} });
+        }
         let archive = tools::archive_with(&self.directory, &format!("app:{number}"), &config, &[], |root| {
             fs::copy(self.directory.join("app"), root.join("app"))?;
             Ok(fs::write(root.join("image"), number.to_string())?)
@@ -120,15 +126,23 @@ impl Application {
 
     /// Writes the stack `data`. Returns the name of its file.
     ///
-    /// The writer on the bind mount starts on the first of the nodes, and may use any node that joins later.
-    pub(super) fn data_stack(&self, image: &str, nodes: &[String], host_directory: &Path) -> Result<String> {
+    /// The two writers on one host path start on the first of the nodes, and may use any node that joins later. The
+    /// writers without a backup start on `home`.
+    pub(super) fn data_stack(&self, image: &str, nodes: &[String], home: &str) -> Result<String> {
         let mut database = self.writer(Role::Database, image, VOLUME);
         database["deploy"]["replicas"] = json!(1);
 
-        let mut files = self.writer(Role::Files, image, &host_directory.display().to_string());
+        let mut files = self.writer(Role::Files, image, &format!("/srv/{COMMON_DIRECTORY}"));
         let constraints: Vec<_> = nodes[1..].iter().map(|node| format!("node.hostname!={node}")).collect();
         files["deploy"]["replicas"] = json!(FILES_REPLICAS);
         files["deploy"]["placement"] = json!({ "constraints": constraints });
+        files["deploy"]["labels"] = json!({ "shoal.writers": "many" });
+
+        let mut directory = self.writer(Role::Directory, image, &format!("/srv/{OWN_DIRECTORY}"));
+        let mut anonymous = self.service(Role::Anonymous, image);
+        for service in [&mut directory, &mut anonymous] {
+            service["deploy"]["placement"] = json!({ "constraints": [format!("node.hostname=={home}")] });
+        }
 
         let mut share = self.writer(Role::Share, image, "share");
         let last = nodes.last().context("expected a node")?;
@@ -139,7 +153,9 @@ impl Application {
         job["deploy"] = json!({ "mode": "replicated-job" });
 
         let stack = json!({
-            "services": { "db": database, "files": files, "share": share, "job": job },
+            "services": {
+                "db": database, "files": files, "dir": directory, "image": anonymous, "share": share, "job": job,
+            },
             "volumes": {
                 VOLUME: { "external": true },
                 "share": { "driver_opts": { "type": "none", "o": "bind", "device": self.directory.join("share") } },

@@ -204,7 +204,7 @@ fn requested_tasks(events: &[Event], role: Role) -> usize {
         Role::Web => releases::possible_values(events, Setting::Replicas).last().map_or(0, |count| *count as usize),
         Role::Files => FILES_REPLICAS as usize,
         Role::Database if is_removed => 0,
-        Role::Database | Role::Share => 1,
+        Role::Database | Role::Directory | Role::Anonymous | Role::Share => 1,
         Role::Job => 0,
     }
 }
@@ -235,6 +235,8 @@ pub(super) fn missing_tasks(before: &[Event], moment: Moment, tasks: &[Task]) ->
         expected.extend([
             (Role::Database, [1].into()),
             (Role::Files, [FILES_REPLICAS].into()),
+            (Role::Directory, [1].into()),
+            (Role::Anonymous, [1].into()),
             (Role::Share, [1].into()),
         ]);
     }

@@ -10,6 +10,7 @@ use super::operator::PATIENT_SECONDS;
 use super::storage::TARGETS;
 use super::tasks::Behaviour;
 use super::world::{FIRST, Step, World};
+use super::writers;
 
 pub(super) struct Command {
     pub(super) name: &'static str,
@@ -155,9 +156,17 @@ fn start_database_empty(world: &mut World) -> Result<()> {
 /// Takes the last machine out of service as the guide describes. If the drain fails, the operator undoes it.
 fn drain_and_leave(world: &mut World) -> Result<()> {
     let name = world.machines.name(world.last);
+    let drain = format!("shoal node drain --move-volumes {name}");
+    world.terminal()?;
+    if world.has_writers_on_last && world.machines.reachable_from(FIRST).contains(&world.last) {
+        // A drain moves volumes, but no host directories.
+        world.require_if(false, &drain, Request::LeaveDataBehind)?;
+        writers::move_directory(world)?;
+    }
+
     // The replacement of a task whose release is broken never runs, so the drain may not end.
     let is_required = world.is_well() && !world.has_unfinished_update;
-    if !world.require_if(is_required, &format!("shoal node drain --move-volumes {name}"), Request::Other)?
+    if !world.require_if(is_required, &drain, Request::Other)?
         || !world.machines.reachable_from(FIRST).contains(&world.last)
     {
         return world.require(&format!("shoal node update --availability active {name}"), Request::Other).map(drop);
@@ -176,5 +185,7 @@ fn remove_dead_node(world: &mut World) -> Result<()> {
     world.wait_for_membership(FIRST);
 
     world.has_lost_database = true;
-    world.require(&format!("shoal node rm --force {}", world.machines.name(world.last)), Request::Other).map(drop)
+    let name = world.machines.name(world.last);
+    world.require_if(false, &format!("shoal node rm {name}"), Request::LeaveDataBehind)?;
+    world.require(&format!("shoal node rm --force {name}"), Request::Other).map(drop)
 }

@@ -242,7 +242,7 @@ fn pause(world: &mut World) -> Result<()> {
 /// A container without a limit grows until the kernel kills it.
 fn fill_memory(world: &mut World) -> Result<()> {
     let number = world.next_number();
-    let image = world.application.image(number)?;
+    let image = world.application.image(number, false)?;
     let terminal = world.terminal_of(world.target);
     terminal.ask(&format!("shoal image load {}", image.archive.display()))?;
 

@@ -18,22 +18,31 @@ pub(super) enum Role {
     Web,
     /// A writer on a named volume.
     Database,
-    /// A writer on a bind mount.
+    /// Two writers on one host path.
     Files,
+    /// A writer on a host path of the node that has the database.
+    Directory,
+    /// A writer on its image's `VOLUME`, also on that node.
+    Anonymous,
     /// A writer on a share.
     Share,
     Job,
 }
 
 impl Role {
-    pub(super) const ALL: [Self; 5] = [Self::Web, Self::Database, Self::Files, Self::Share, Self::Job];
-    pub(super) const WRITERS: [Self; 3] = [Self::Database, Self::Files, Self::Share];
+    pub(super) const ALL: [Self; 7] =
+        [Self::Web, Self::Database, Self::Files, Self::Directory, Self::Anonymous, Self::Share, Self::Job];
+    pub(super) const WRITERS: [Self; 5] = [Self::Database, Self::Files, Self::Directory, Self::Anonymous, Self::Share];
+    /// The writers whose data is lost for good with the database's node.
+    pub(super) const WITHOUT_BACKUP: [Self; 2] = [Self::Directory, Self::Anonymous];
 
     pub(super) fn service(self) -> &'static str {
         match self {
             Self::Web => "shop_web",
             Self::Database => "data_db",
             Self::Files => "data_files",
+            Self::Directory => "data_dir",
+            Self::Anonymous => "data_image",
             Self::Share => "data_share",
             Self::Job => "data_job",
         }
@@ -98,6 +107,8 @@ pub(super) enum Request {
     /// Starts the database with an empty volume.
     DiscardRows,
     RestoreCluster,
+    /// Drains or removes a node without `--force`, although data would stay behind on that node.
+    LeaveDataBehind,
 }
 
 /// A command that has ended.
@@ -209,6 +220,8 @@ pub(super) enum Event {
     Wrote(Task, Number),
     /// The disk with the database went back to an earlier state.
     DiskWentBack,
+    /// The operator is about to give up the data of a writer with `--force`.
+    DataGivenUp(Role),
     /// Something did not happen within the time that the manual allows.
     Outage(String),
     Observed(Observation),

@@ -9,6 +9,7 @@ use std::{env, thread, time::Duration};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 
+use super::application::{COMMON_DIRECTORY, OWN_DIRECTORY};
 use super::history::{Event, History};
 use super::{receiver, storage};
 use crate::support::hosts::{Host, Hosts};
@@ -69,10 +70,7 @@ impl Machines {
     pub(super) fn new(history: History, has_adjustable_clocks: bool) -> Result<Self> {
         let hosts = Hosts::with_count(0, Path::new(""))?;
         let clock_library = if has_adjustable_clocks { Some(find_libfaketime()?) } else { None };
-        let machines =
-            Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false, are_small: false };
-        fs::create_dir(machines.host_directory())?;
-        Ok(machines)
+        Ok(Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false, are_small: false })
     }
 
     /// Returns the directory that all machines and the operator share.
@@ -80,9 +78,9 @@ impl Machines {
         self.hosts.path("")
     }
 
-    /// Returns a path at which each machine has a directory of its own.
-    pub(super) fn host_directory(&self) -> PathBuf {
-        self.hosts.path("host")
+    /// Returns the directory that a machine sees at `/srv`. Paths below `/tmp` are not data for shoal.
+    pub(super) fn host_directory(&self, index: usize) -> PathBuf {
+        self.host(index).node.directory.join("host")
     }
 
     pub(super) fn host(&self, index: usize) -> &Host {
@@ -145,7 +143,9 @@ impl Machines {
         ];
 
         let directory = &host.node.directory;
-        fs::create_dir(directory.join("host"))?;
+        for name in [COMMON_DIRECTORY, OWN_DIRECTORY] {
+            fs::create_dir_all(directory.join("host").join(name))?;
+        }
         fs::write(directory.join("clock"), "+0")?;
         storage::install_restic(&directory.join("bin"))?;
         receiver::listen(&host.node.namespace, self.history.clone())?;
@@ -191,7 +191,7 @@ impl Machines {
 
         let mut wrapper = power::new_boot(self.host(index))?;
         wrapper.args(["sh", "-c", r#"mount --bind "$0" "$1" && shift && exec "$@""#]);
-        wrapper.arg(self.host(index).node.directory.join("host")).arg(self.host_directory());
+        wrapper.arg(self.host_directory(index)).arg("/srv");
         self.start_daemon(index, wrapper, arguments)?;
 
         self.machines[index].mounts = Some(File::open(format!("/proc/{}/ns/mnt", self.host(index).pid()?))?);

@@ -14,7 +14,7 @@ use super::history::{Event, Moment, Number, Observation, Request, Role, Task, Ve
 use super::machines::Power;
 use super::operator::PATIENT_SECONDS;
 use super::world::{FIRST, RECOVERY_TIME, World};
-use super::{commands, receiver};
+use super::{commands, receiver, writers};
 use crate::support::dns;
 
 /// A cluster that keeps all promises has settled if no task has started or stopped for this long.
@@ -48,6 +48,9 @@ pub(super) fn run(world: &mut World) -> Result<()> {
     world.wait_for_agreement(FIRST);
     if world.has_lost_database {
         commands::restore_rows(world)?;
+        if world.has_writers_on_last {
+            writers::give_up_data(world)?;
+        }
     }
     if let Some(line) = world.postponed.take() {
         world.require(&line, Request::RestoreDatabase)?;

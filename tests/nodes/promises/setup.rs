@@ -6,11 +6,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 
 use super::application::{BACKUPS_KEPT, SPARE_SECRET, VOLUME};
-use super::history::{Request, Role};
+use super::history::{Number, Request, Role};
 use super::storage::TARGETS;
 use super::tasks::Behaviour;
 use super::world::{FIRST, Step, World};
-use super::{checker, receiver};
+use super::{checker, receiver, writers};
+
+/// The row that the writers get as soon as they run, so that their claims are due before the set-up ends.
+const FIRST_ROW: Number = 0;
 
 /// The nodes of a cluster. The first node is a manager.
 pub(super) struct Layout {
@@ -52,7 +55,7 @@ pub(super) fn create_cluster(world: &mut World, layout: &Layout, old: Option<&Pa
     Ok(())
 }
 
-/// Deploys the writers and three releases, and backs up two rows.
+/// Deploys the writers and three releases, and backs up three rows.
 ///
 /// The last release and the last row come after `prepare_fault`, so that a fault can affect them.
 pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Result<()> {
@@ -67,6 +70,7 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
     world.write_row()?;
     world.add_backup_targets()?;
     schedule_backups(world)?;
+    writers::wait_for_claim(world);
     world.wait_for_agreement(FIRST);
 
     prepare_fault(world)?;
@@ -84,13 +88,24 @@ fn deploy_writers(world: &mut World) -> Result<()> {
     world.terminal_of(world.last).ask(&create)?;
     world.wait_for_agreement(FIRST);
 
-    let image = world.release(Behaviour::Works)?.image;
-    let nodes: Vec<String> = (FIRST..=world.last).map(|machine| world.machines.name(machine)).collect();
-    let file = world.application.data_stack(&image, &nodes, &world.machines.host_directory())?;
-    world.require(&format!("shoal stack deploy -c {file} data"), Request::Other)?;
+    // Beside a node of the previous release, only a constraint keeps a writer with its host path or its image's volume.
+    world.has_writers_on_last = world.machines.host(world.last).program == world.program;
+    let home = if world.has_writers_on_last { world.last } else { FIRST };
 
-    // The writer on the share has started on the last node, and is free to move from now on.
+    let image = world.release_with(Behaviour::Works, true)?.image;
+    let nodes: Vec<String> = (FIRST..=world.last).map(|machine| world.machines.name(machine)).collect();
+    let file = world.application.data_stack(&image, &nodes, &nodes[home])?;
+    world.require(&format!("shoal stack deploy -c {file} data"), Request::Other)?;
+    world.tasks.write(FIRST_ROW)?;
+
+    // These writers have started on the last node. From now on, only their data can keep them there.
     let constraint = format!("node.hostname=={}", nodes[world.last]);
+    if world.has_writers_on_last {
+        for role in Role::WITHOUT_BACKUP {
+            let line = format!("shoal service update --detach --constraint-rm {constraint} {}", role.service());
+            world.require(&line, Request::Other)?;
+        }
+    }
     let line = format!("shoal service update --constraint-rm {constraint} {}", Role::Share.service());
     world.require(&line, Request::Other).map(drop)
 }

@@ -50,6 +50,7 @@ fn describe(event: &Event) -> Option<String> {
         Event::Wrote(task, row) => (task.role == Role::Database).then(|| format!("the database stores row {row}")),
         Event::Note(text) => Some(text.clone()),
         Event::DiskWentBack => Some("the disk with the database goes back to an earlier state".to_owned()),
+        Event::DataGivenUp(role) => Some(format!("the operator gives up the data of {}", role.service())),
         Event::Command(command) => Some(describe_command(command)),
         Event::Observed(seen) => {
             let problems = seen.problems.iter().map(|problem| format!("{} {}", problem.code, problem.subject));

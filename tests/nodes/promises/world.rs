@@ -38,6 +38,8 @@ pub(super) struct World {
     pub(super) operator: usize,
     /// The node that has the database and the writer on the share. It is the node that is stale, lost or old.
     pub(super) last: usize,
+    /// Whether the writers without a backup have their data on the last node, and no constraint.
+    pub(super) has_writers_on_last: bool,
     pub(super) managers: Vec<usize>,
     /// The machine that the fault strikes.
     pub(super) target: usize,
@@ -76,6 +78,7 @@ impl World {
             program,
             operator: FIRST,
             last: FIRST,
+            has_writers_on_last: false,
             managers: vec![FIRST],
             target: FIRST,
             fault_end: None,
@@ -152,8 +155,13 @@ impl World {
 
     /// Builds a release, and loads its image on the operator's node, or pushes it if there is a registry.
     pub(super) fn release(&mut self, behaviour: Behaviour) -> Result<Release> {
+        self.release_with(behaviour, false)
+    }
+
+    /// Like [`Self::release`], but the image can declare `VOLUME /data`.
+    pub(super) fn release_with(&mut self, behaviour: Behaviour, has_volume: bool) -> Result<Release> {
         let number = self.next_number();
-        let image = self.application.image(number)?;
+        let image = self.application.image(number, has_volume)?;
         self.tasks.set_behaviour(number, behaviour);
         self.images.insert(number, image.id);
 

@@ -26,6 +26,22 @@ impl Client {
         self.get(&["shoal", "stacks", stack, "outdated"]).parse().await
     }
 
+    /// Checks that the services which are connected through volumes can run on one node.
+    pub async fn validate_stack_volumes(&self, stack: &str, specs: &[ServiceSpec]) -> Result<()> {
+        self.post(&["shoal", "stacks", stack, "validate"]).json(&specs).send().await
+    }
+
+    /// Assigns the new volumes of one service to the node that the other services need. Returns `None` if the node had
+    /// nothing to assign.
+    pub async fn place_stack_volumes(
+        &self,
+        stack: &str,
+        service: &str,
+        specs: &[ServiceSpec],
+    ) -> Result<Option<Stored>> {
+        self.post(&["shoal", "stacks", stack, "volumes"]).query("service", service).json(&specs).parse().await
+    }
+
     pub async fn plan_stack_rollback(&self, stack: &str) -> Result<RollbackPlan> {
         self.get(&["shoal", "stacks", stack, "rollback"]).parse().await
     }

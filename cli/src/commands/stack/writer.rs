@@ -20,6 +20,7 @@ use super::existing::{Existing, stack_of};
 use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, runs_when_deployed};
 use super::ports::{self, PortHolders};
 use super::step::{Change, Step};
+use super::volumes;
 use crate::commands::objects::{Failures, ObjectKind};
 use crate::commands::output::Output;
 use crate::commands::service::{self, INTERVAL, image_of, is_job};
@@ -123,6 +124,9 @@ impl<'a> Writer<'a> {
         let stack = self.stack;
         let declared = stack.services.iter().find(|spec| spec.name.as_ref() == Some(&step.name));
         let is_mounted = |kind, name: &str| declared.is_some_and(|spec| mounts_file(spec, kind, name));
+        if let Change::CreateService(spec) | Change::UpdateService { spec, .. } = &step.change {
+            volumes::place(self.name, stack, spec, self.client, output).await?;
+        }
         self.replace_contents(is_mounted, output).await?;
         self.written.insert(step.name.clone());
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::Verdict;
@@ -72,6 +73,7 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
             check_replaceable(ownership, *kind, data)
         }
         Command::LabelData { kind, id, labels, .. } => check_relabel(ownership, *kind, id, labels),
+        Command::PlaceVolumes { names, .. } => names.iter().try_for_each(|name| check_new_volume(ownership, name)),
         _ => deny("this change needs the admin role"),
     }
 }
@@ -79,6 +81,14 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
 fn check_stack(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     if !ownership.scope.stacks.contains(&deployment.stack) {
         return deny(format!("stack {} is not one of your stacks ({})", deployment.stack, stacks(ownership)));
+    }
+    Ok(())
+}
+
+/// A key may choose the node of its own volume before that volume has been created, as a constraint could.
+fn check_new_volume(ownership: &Ownership<'_>, name: &VolumeName) -> Checked {
+    if !ownership.has_volume(name) || ownership.views.created_volumes.contains(name) {
+        return deny(format!("the deploy role cannot place volume {name}: ask an administrator to deploy this change"));
     }
     Ok(())
 }

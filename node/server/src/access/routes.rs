@@ -89,6 +89,8 @@ const DEPLOY: &[&str] = &[
     "POST /shoal/secrets/{}/compare",
     "POST /shoal/configs/{}",
     "POST /shoal/stacks/{}/rollback",
+    "POST /shoal/stacks/{}/validate",
+    "POST /shoal/stacks/{}/volumes",
     "POST /shoal/services/{}/run",
     "POST /shoal/services/{}/promote",
     "DELETE /services/{}",

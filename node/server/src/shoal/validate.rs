@@ -3,6 +3,7 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::ServiceSpec;
+use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
@@ -14,6 +15,19 @@ pub async fn service(
     State(cluster): State<ClusterAccess>,
     Parsed(spec): Parsed<ServiceSpec>,
 ) -> Result<StatusCode, ApiError> {
-    validate(&cluster.views(), &spec)?;
+    let views = cluster.views();
+    let spec = validate(&views, &spec)?;
+
+    // The core would reject this service only when the deployment has changed other objects already.
+    let current = views.services.named(spec.name.as_str());
+    let accepted = current.map_or_default(|current| current.spec.volumes_with_second_writer());
+    if let Some(volume) = spec.volumes_with_second_writer().into_iter().find(|volume| !accepted.contains(volume)) {
+        return Err(ApiError::Conflict(format!(
+            "all {} replicas would run on one node and write to volume {volume}, which corrupts a database: to give \
+             each replica its own volume, declare it with `name: \"{volume}-{{{{.Task.Slot}}}}\"`. If they can share \
+             it, add `{WRITERS_LABEL}={MANY_WRITERS}` to `deploy.labels`",
+            spec.replicas
+        )));
+    }
     Ok(StatusCode::NO_CONTENT)
 }

@@ -27,7 +27,7 @@ mod verbatim;
 mod volume_names;
 mod warnings;
 
-pub(crate) use accept::{accept, validate};
+pub(crate) use accept::{accept, accept_ahead, validate};
 pub use accept::{accept_outline, validate_offline};
 pub(crate) use answer::{answer, answer_each};
 pub(crate) use defaults::hide_defaults;

@@ -1,5 +1,8 @@
 //! Handles `/shoal/stacks`, and assigns requests to the deployments that they belong to.
 
+mod groups;
+pub(crate) mod volumes;
+
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::HeaderValue;

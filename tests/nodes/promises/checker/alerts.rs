@@ -106,19 +106,9 @@ fn has_lasting_cause(events: &[Event], role: Role, code: &str) -> bool {
         "update-paused" | "update-rolled-back" => has_failed_start(events, role),
         "secret-outdated" => role == Role::Web && (has_earlier_secret(events) || have_concurrent_commands(events)),
         "object-missing" => last_success(events, Request::RemoveSpareSecret).is_some(),
-        // The share is a directory of the host, and shoal cannot know that all hosts have the same one.
-        "data-left-behind" => role != Role::Web && has_run_on_several_nodes(events, role),
         "write-conflict" => have_concurrent_commands(events),
         _ => false,
     }
-}
-
-fn has_run_on_several_nodes(events: &[Event], role: Role) -> bool {
-    let nodes = events.iter().filter_map(|event| match event {
-        Event::Started(task) if task.role == role => Some(&task.node),
-        _ => None,
-    });
-    nodes.collect::<BTreeSet<_>>().len() > 1
 }
 
 /// Returns `true` if a web task lacks the last secret that a release or a rotation has brought.

@@ -8,13 +8,14 @@ use crate::promises::history::{Event, Moment, Observation, Request, Role, Rows, 
 
 /// Returns the rows that the writer in this slot must have.
 ///
-/// The database starts afresh when the operator replaces its data, or when its disk goes back.
+/// A writer starts afresh when the operator replaces or gives up its data, or when the disk with its volume goes back.
 fn acknowledged_rows(events: &[Event], role: Role, slot: u32) -> Rows {
     let mut rows = Rows::new();
     for (position, event) in events.iter().enumerate() {
         match event {
             Event::Wrote(task, row) if task.role == role && task.slot == slot => drop(rows.insert(*row)),
-            Event::DiskWentBack if role == Role::Database => rows.clear(),
+            Event::DiskWentBack if matches!(role, Role::Database | Role::Anonymous) => rows.clear(),
+            Event::DataGivenUp(given_up) if *given_up == role => rows.clear(),
             Event::Command(command) if role == Role::Database => match command.request {
                 // The rule for backups judges a restore that has succeeded.
                 Request::RestoreRows if !command.has_succeeded => {
@@ -31,21 +32,34 @@ fn acknowledged_rows(events: &[Event], role: Role, slot: u32) -> Rows {
 
 pub(super) fn one_writer_has_all_rows(before: &[Event], event: &Event) -> Vec<String> {
     match event {
-        Event::Started(task) => second_task(before, task).into_iter().collect(),
+        Event::Started(task) => second_task(before, task).into_iter().chain(start_without_data(before, task)).collect(),
+        Event::Command(command) if command.request == Request::LeaveDataBehind && command.has_succeeded => {
+            vec![format!("`{}` has left data behind without asking", command.line)]
+        }
         Event::Observed(seen) => {
-            let mut messages = Vec::new();
-            // Backups hold no bind mounts, and their own rule judges the restored database.
+            // Only the database has backups, and their own rule judges its restored rows.
             let roles: &[Role] = if seen.moment == Moment::Restored { &[Role::Share] } else { &Role::WRITERS };
-            for task in seen.tasks.iter().filter(|task| roles.contains(&task.role)) {
-                let missing = &acknowledged_rows(before, task.role, task.slot) - &task.rows;
-                if !missing.is_empty() {
-                    messages.push(format!("{} on {} lacks the rows {missing:?}", task.role.service(), task.node));
-                }
-            }
-            messages
+            let writers = seen.tasks.iter().filter(|task| roles.contains(&task.role));
+            writers.filter_map(|task| lacking_rows(before, task)).collect()
         }
         _ => Vec::new(),
     }
+}
+
+fn lacking_rows(before: &[Event], task: &Task) -> Option<String> {
+    let missing = &acknowledged_rows(before, task.role, task.slot) - &task.rows;
+    (!missing.is_empty()).then(|| format!("{} on {} lacks the rows {missing:?}", task.role.service(), task.node))
+}
+
+/// A task must not run without the data that its slot has written, even if it is gone before the next observation.
+///
+/// The database is left out, because a restore starts its task before the history has the command.
+fn start_without_data(before: &[Event], task: &Task) -> Option<String> {
+    let is_judged = matches!(task.role, Role::Files | Role::Directory | Role::Anonymous);
+    if !is_judged || before.iter().any(|event| matches!(event, Event::AllMachinesLost)) {
+        return None;
+    }
+    lacking_rows(before, task)
 }
 
 fn second_task(before: &[Event], task: &Task) -> Option<String> {

@@ -11,6 +11,8 @@ use crate::promises::history::{
 };
 
 const ROW: Number = 9;
+/// The position in [`Example::tasks`] after the writers and the job.
+const FIRST_WEB_TASK: usize = 7;
 
 /// A cluster that has deployed releases 1 and 2, and has backed up one row.
 struct Example {
@@ -54,6 +56,17 @@ const BROKEN: &[(Rule, Change)] = &[
     (Rule::Data, |example| example.start(Role::Share, 1, 1)),
     (Rule::Data, |example| example.start(Role::Job, 1, 1)),
     (Rule::Data, |example| example.tasks[0].rows.clear()),
+    (Rule::Data, |example| example.restart_empty(Role::Directory, |_| {})),
+    (Rule::Data, |example| {
+        example.restart_empty(Role::Anonymous, |example| example.events.push(Event::DataGivenUp(Role::Directory)));
+    }),
+    // The empty task is gone, and its data is given up, before the next observation.
+    (Rule::Data, |example| {
+        example.restart_empty(Role::Anonymous, |_| {});
+        example.events.push(Event::DataGivenUp(Role::Anonymous));
+    }),
+    (Rule::Data, |example| example.command(Request::LeaveDataBehind, true)),
+    (Rule::Available, |example| example.observe_fault_without(Role::Directory, "data_db")),
     (Rule::Backup, |example| {
         example.events.push(Event::Backups("near", BTreeMap::from([("a".to_owned(), Rows::new())])))
     }),
@@ -126,7 +139,6 @@ const BROKEN: &[(Rule, Change)] = &[
     (Rule::Red, |example| example.alert("update-rolled-back", "shop_web")),
     (Rule::Red, |example| example.alert("secret-outdated", "shop_web")),
     (Rule::Red, |example| example.alert("object-missing", "data_files")),
-    (Rule::Red, |example| example.alert("data-left-behind", "data_share")),
     (Rule::Red, |example| example.alert("write-conflict", "shop_web")),
     (Rule::Red, |example| {
         example.interrupt_share(20, |_| {});
@@ -174,6 +186,10 @@ const CORRECT: &[Change] = &[
     |example| example.lose_used_secret(problem("object-missing", "data_files", "uses secret spare, which")),
     |example| example.change_secret_despite("secret-outdated"),
     |example| example.observe_fault_without(Role::Share, "data_share"),
+    |example| example.observe_fault_without(Role::Anonymous, "data_image"),
+    |example| {
+        example.restart_empty(Role::Directory, |example| example.events.push(Event::DataGivenUp(Role::Directory)));
+    },
     // A cut-off node runs the last release that it knows.
     |example| {
         let cut_off_at = example.events.len();
@@ -191,7 +207,7 @@ const CORRECT: &[Change] = &[
     |example| example.interrupt_share(60, |example| example.alert("service-degraded", "data_share")),
     |example| example.interrupt_share(60, |example| example.node_down(true, "data_db, data_share")),
     |example| {
-        example.events.push(Event::FailedToStart(example.tasks[5].clone()));
+        example.events.push(Event::FailedToStart(example.tasks[FIRST_WEB_TASK].clone()));
         example.pause(40);
         example.alert("update-rolled-back", "shop_web");
     },
@@ -245,6 +261,9 @@ impl Example {
         for (role, slot) in [(Role::Database, 1), (Role::Files, 1), (Role::Files, 2), (Role::Share, 1), (Role::Job, 1)]
         {
             example.start(role, slot, 1);
+        }
+        for role in Role::WITHOUT_BACKUP {
+            example.start(role, 1, 1);
         }
         example.deploy(1);
         example.deploy(2);
@@ -325,7 +344,7 @@ impl Example {
     fn change_secret_despite(&mut self, code: &str) {
         self.problems.push(problem(code, "shop_web", "shop_password"));
         self.observe(Moment::BackedUp);
-        self.tasks[5].secret = 5;
+        self.tasks[FIRST_WEB_TASK].secret = 5;
     }
 
     /// The operator reaches no task of one service, and `status` lists a service as degraded.
@@ -345,6 +364,15 @@ impl Example {
         meanwhile(self);
         self.pause(seconds);
         self.start(Role::Share, 1, 1);
+    }
+
+    /// A writer stores a row, and its next task has no rows.
+    fn restart_empty(&mut self, role: Role, meanwhile: Change) {
+        let writer = self.tasks.iter().filter(|task| task.role == role);
+        self.events.extend(writer.map(|task| Event::Wrote(task.clone(), ROW)));
+        self.stop(role);
+        meanwhile(self);
+        self.start(role, 1, 1);
     }
 
     fn alert(&mut self, code: &str, service: &str) {

@@ -40,6 +40,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
             )
         }
         Method::HEAD => false,
+        _ if (collection, last) == ("stacks", "validate") => false,
         _ => !matches!(last, "wait" | "resize") && !matches!(path, "blobs" | "validate"),
     };
     if !is_recorded {
@@ -76,6 +77,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         (_, _, "archive") => "import",
         (_, "volumes", "relocation") => "move",
         (_, "volumes", "") => "place",
+        (_, "stacks", "volumes") => "place-volumes",
         (_, "secrets" | "configs", "") => "update",
         (_, "alerts" | "access", "") => "add",
         (_, "dashboard", "") => "link",

@@ -74,18 +74,24 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
 /// # Errors
 /// Returns the error that every node would return.
 pub fn validate_offline(spec: &DockerSpec) -> Result<(), AcceptError> {
-    accept_alone(spec).map(drop)
+    accept_alone(&KnownObjects::everything(), spec).map(drop)
 }
 
 /// Like [`validate_offline`], and also makes the checks that depend on an existing service with the same name.
-pub(crate) fn validate(views: &shoal_cluster::Views, spec: &DockerSpec) -> Result<(), AcceptError> {
-    let spec = accept_alone(spec)?;
+pub(crate) fn validate(views: &shoal_cluster::Views, spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
+    let spec = accept_ahead(views, spec)?;
     let current = views.services.named(spec.name.as_str());
-    super::check_placeholders(views, current.map(|service| &service.id), &spec)
+    super::check_placeholders(views, current.map(|service| &service.id), &spec)?;
+    Ok(spec)
 }
 
-fn accept_alone(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
-    let spec = accept(&KnownObjects::everything(), spec.clone())?;
+/// Converts the spec of a service whose networks, secrets and configs a deployment has yet to create.
+pub(crate) fn accept_ahead(views: &shoal_cluster::Views, spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
+    accept_alone(&KnownObjects::everything_with_volumes(views), spec)
+}
+
+fn accept_alone(known: &KnownObjects, spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
+    let spec = accept(known, spec.clone())?;
     Policy::check(None, &spec)?;
     Ok(spec)
 }

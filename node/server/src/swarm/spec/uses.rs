@@ -77,6 +77,11 @@ impl KnownObjects {
         Self { has_everything: true, ..Self::default() }
     }
 
+    /// Like [`Self::everything`], but with a cluster's shares and plugin volumes, which decide what a mount is.
+    pub(super) fn everything_with_volumes(views: &Views) -> Self {
+        Self { shares: views.shares.clone(), plugin_volumes: plugins::volumes(views), ..Self::everything() }
+    }
+
     /// Returns `true` if `target` means the host network. See [`host_network::is_named`].
     fn is_host_network(&self, target: &str) -> bool {
         target == host_network::id() || (target == HOST && self.networks.keys().all(|name| name.as_str() != HOST))

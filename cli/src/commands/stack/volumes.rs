@@ -1,0 +1,61 @@
+//! Has the node keep the volumes of a stack together. Only the node knows which volumes are local, and where data is.
+
+use anyhow::Context;
+use bollard::models::{MountType, ServiceSpec};
+use shoal_client::{Client, ClientError};
+use shoal_compose::Stack;
+
+use crate::commands::output::Output;
+
+/// Fails if services with common volumes cannot run on one node. Changes nothing.
+pub(super) async fn check(name: &str, stack: &Stack, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    let specs = mounters(stack);
+    if specs.is_empty() {
+        return Ok(());
+    }
+
+    match client.validate_stack_volumes(name, &specs).await {
+        // A user who may only read can still see the plan of a dry run.
+        Err(error) if matches!(error, ClientError::NeedsNewerNode) || error.is_status(403) => {
+            if specs.len() > 1 {
+                output.warning(format!("cannot check that services with common volumes get the same node: {error}"));
+            }
+            Ok(())
+        }
+        checked => Ok(checked?),
+    }
+}
+
+/// Assigns the new volumes of a service to the node that has the volumes with which they must be mounted. Call this
+/// just before the service is written, so that a deployment that stops early has assigned nothing for later services.
+pub(super) async fn place(
+    name: &str,
+    stack: &Stack,
+    spec: &ServiceSpec,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    let Some(service) = spec.name.as_deref().filter(|_| mounts_named_volume(spec)) else { return Ok(()) };
+    match client.place_stack_volumes(name, service, &mounters(stack)).await {
+        // The check has warned about an earlier release.
+        Ok(None) | Err(ClientError::NeedsNewerNode) => {}
+        Ok(Some(stored)) => output.stored(&stored),
+        Err(error) => return Err(error).context(format!("cannot place the volumes of the service {service}")),
+    }
+    Ok(())
+}
+
+/// Returns the services that mount named volumes, without their variables, which can make a request too large.
+fn mounters(stack: &Stack) -> Vec<ServiceSpec> {
+    let mut specs: Vec<ServiceSpec> = stack.services.iter().filter(|spec| mounts_named_volume(spec)).cloned().collect();
+    for container in specs.iter_mut().filter_map(|spec| spec.task_template.as_mut()?.container_spec.as_mut()) {
+        container.env = None;
+    }
+    specs
+}
+
+fn mounts_named_volume(spec: &ServiceSpec) -> bool {
+    let container = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
+    let mut mounts = container.into_iter().flat_map(|container| container.mounts.iter().flatten());
+    mounts.any(|mount| mount.typ == Some(MountType::VOLUME) && mount.source.is_some())
+}
