@@ -144,6 +144,7 @@ impl World {
                     known.is_none_or(|known| known.state < report.state
                         || ((known.stable, known.proven) != (report.stable, report.proven))
                         || (report.is_stopped_server() && !known.is_stopped_server())
+                        || (report.is_overdue() && !known.is_overdue())
                         || (known.is_stand_in && !report.is_stand_in)
                         || (known.held && !report.held)),
                     "a state only moves forward"
@@ -157,6 +158,8 @@ impl World {
             AgentAction::ReportAttempts(key, attempts) => self.reports.report_attempts(key, attempts.as_ref()),
             AgentAction::ReportStartFailure(key, failure) => self.reports.report_start_failure(key, failure),
             AgentAction::ReportWaits(waits) => self.reports.report_waits(&waits),
+            AgentAction::ReportHostPaths(states) => self.reports.report_host_paths(&states),
+            AgentAction::ReportAnonymousData(services) => self.reports.report_anonymous_data(&services),
             AgentAction::ReportFlapping(members) => self.reports.report_flapping(members),
             AgentAction::ClaimBlock(number) => {
                 self.intent.claim_block(1, number);
@@ -164,6 +167,9 @@ impl World {
             AgentAction::AskConfirmation(_) => {}
             AgentAction::ClaimVolume(name) => {
                 self.intent.claim_volume(1, &name);
+            }
+            AgentAction::ClaimHome(home) => {
+                self.intent.claim_home(1, home);
             }
             AgentAction::Complete(service, revision, slot) => {
                 self.intent.complete(1, &service, revision, slot);

@@ -3,18 +3,13 @@
 use std::assert_matches;
 use std::time::Duration;
 
-use crate::support::{World, meta, node_id, spec};
+use crate::support::{World, meta, node_id, replaced_at_restart, spec};
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 use shoal_cluster::{Cluster, Command, CommandError, Config, Event, RestoreError, wire};
-
-/// Runs the previous release on each node until the node restarts.
-fn replaced_at_restart(config: &mut Config) {
-    config.meta.wire_version = if config.epoch == 1 { FORMAT_OLDEST } else { FORMAT };
-}
 
 fn in_force(world: &mut World) -> Vec<u16> {
     let up: Vec<usize> = (0..world.nodes.len()).filter(|number| world.nodes[*number].core.is_some()).collect();

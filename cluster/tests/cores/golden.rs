@@ -366,6 +366,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         deployment_vectors(),
         end_vectors(),
         tmpfs_owner_vectors(),
+        data_vectors(),
     ]
     .concat()
 }
@@ -813,6 +814,37 @@ fn origin_vectors() -> Vec<(&'static str, Vec<u8>)> {
     vec![("value task origin", extension::encode(&task).split_off(wire::encode(&task).len()))]
 }
 
+fn data_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::home::Home;
+    use shoal_cluster::intent::model::home::HomeKind::{Read, Shared, Written};
+    use shoal_cluster::intent::model::service::anonymous;
+    use shoal_cluster::reports::host_paths::{PathKey, PathState, PathStates};
+    use shoal_cluster::reports::waits::Wait;
+
+    let db = Name::new("db").unwrap();
+    let home =
+        |slot, kind, path: &str| Home { service: db.clone(), slot, path: path.into(), kind, file_system: Some(7) };
+    let written = Some(home(Some(1), Written, "/srv"));
+    let claim = volume::Claim { node: NodeId([0x11; 32]), identity: None, is_tentative: false, home: written };
+    let states = [PathState::Missing, PathState::Empty, PathState::Filled, PathState::Shared, PathState::Object];
+    let states: PathStates = (1..).map(PathKey).zip(states).collect();
+    let names = [
+        home(Some(1), Written, "/srv/my.db").name(),
+        home(Some(2), Read, "/srv").name(),
+        home(None, Shared, "/srv").name(),
+        anonymous::volume_name(&db, &ServiceId([0x22; 16]), 1, "/var/lib"),
+        home(Some(1), Written, &"/long".repeat(40)).name(),
+    ];
+
+    vec![
+        ("value home claim", extension::encode(&claim)),
+        ("value home kinds", wire::encode(&[Written, Read, Shared])),
+        ("value path states", wire::encode(&states)),
+        ("value data waits", wire::encode(&[Wait::Turn, Wait::Home, Wait::SecondWriter])),
+        ("names of homes and anonymous volumes", names.each_ref().map(VolumeName::as_str).join(" ").into_bytes()),
+    ]
+}
+
 fn end_vectors() -> Vec<(&'static str, Vec<u8>)> {
     use shoal_cluster::reports::task::End::{Exited, Interrupted, NeverStarted, ServerStopped, Unhealthy};
     use shoal_cluster::reports::waits::{Wait, Waits};
@@ -922,7 +954,8 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
 
 fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let node = NodeId([0x11; 32]);
-    let claim = volume::Claim { node, identity: Some(volume::Identity { since_ms: 1, moves: 2 }), is_tentative: true };
+    let identity = Some(volume::Identity { since_ms: 1, moves: 2 });
+    let claim = volume::Claim { node, identity, is_tentative: true, home: None };
 
     let mut updated = service();
     let from = crate::support::spec("web", 0);

@@ -11,6 +11,7 @@ mod clocks;
 mod closed_ports;
 mod cluster;
 mod conditions;
+mod data;
 mod durability;
 mod edits;
 mod exits;

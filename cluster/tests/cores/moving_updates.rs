@@ -13,6 +13,7 @@ use shoal_cluster::plan::placement::Inputs;
 use shoal_cluster::reports::waits::Wait;
 use shoal_cluster::{Command, TaskId};
 
+use crate::data::allow_moves;
 use crate::progress::running;
 use crate::rebalancing::set_availability;
 use crate::support::releases::{MINUTE, set_release};
@@ -46,7 +47,10 @@ fn on_first_node(edit: impl FnOnce(&mut ServiceSpec)) -> World {
 const KINDS: [fn(&mut ServiceSpec); 4] = [
     |_| {},
     |spec| spec.update.order = UpdateOrder::StartFirst,
-    |spec| spec.task.container.mounts.push(bind("/srv/db", false)),
+    |spec| {
+        spec.task.container.mounts.push(bind("/srv/db", false));
+        allow_moves(spec);
+    },
     |spec| drop(spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned())),
 ];
 
@@ -272,7 +276,7 @@ fn constraint_that_a_node_meets_moves_the_tasks() {
 #[test]
 fn forced_update_spreads_tasks_that_leave_no_data() {
     for (path, read_only, by_itself, by_force) in
-        [("/etc/localtime", true, 2, 2), ("/srv/www", true, 0, 2), ("/srv/db", false, 0, 0)]
+        [("/etc/localtime", true, 2, 2), ("/srv/www", true, 0, 2), ("/var/log/web", false, 0, 2)]
     {
         let mut world = running(2, 4, |spec| spec.task.container.mounts.push(bind(path, read_only)));
         world.crash(1);

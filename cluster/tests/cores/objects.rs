@@ -4,6 +4,7 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::data::allow_many_writers;
 use crate::support::{World, node_id, spec};
 use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::object::{BUILT_IN, DataKind, NetworkSpec, ObjectName};
@@ -168,6 +169,7 @@ fn objects_stay_in_use_during_an_update() {
     let volume = VolumeName::new("data").unwrap();
     let source = MountSource::Volume { name: Some(volume.clone()), no_copy: false, labels: BTreeMap::new() };
     before.task.container.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
+    allow_many_writers(&mut before);
     world.apply(0, Command::CreateService(before)).unwrap();
     world.run_until("the volume is created", |world| !world.views(0).volumes.is_empty());
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL, ServiceSpec};
 use shoal_cluster::reports::waits::Wait;
-use shoal_cluster::{Command, Input, TaskId};
+use shoal_cluster::{Command, TaskId};
 
 use crate::support::{World, node_id, spec};
 
@@ -17,7 +17,10 @@ fn tasks(world: &World) -> BTreeSet<TaskId> {
 }
 
 fn deployed(nodes: usize, specs: impl IntoIterator<Item = ServiceSpec>) -> World {
-    let mut world = World::settled(nodes);
+    deployed_in(World::settled(nodes), specs)
+}
+
+fn deployed_in(mut world: World, specs: impl IntoIterator<Item = ServiceSpec>) -> World {
     for spec in specs {
         world.apply(0, Command::CreateService(spec)).unwrap();
     }
@@ -99,18 +102,18 @@ fn writable_mount_of_a_system_file_does_not_delay_the_failover() {
 }
 
 #[test]
-fn task_that_would_leave_data_behind_is_replaced_after_15_seconds() {
+fn previous_format_replaces_a_task_with_data_after_15_seconds() {
     for has_bind_mount in [false, true] {
         let mut db = spec("db", 1);
         if has_bind_mount {
             let source = MountSource::Bind("/srv/db".to_owned());
             db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
         }
-        let mut world = deployed(3, [db]);
+        let mut world = deployed_in(World::in_previous_format(3), [db]);
         let node = world.nodes.iter().position(|node| !node.containers.is_empty()).unwrap();
         let service = world.views(0).services[0].id;
         if !has_bind_mount {
-            world.input(node, Input::AnonymousData([service].into()));
+            world.write_to_image_volumes(|_| true);
             world.run(SECOND);
         }
 

@@ -46,7 +46,7 @@ fn runs(world: &mut World, wanted: [usize; 3]) {
 fn global_volume_follows_its_tasks() {
     for service in [mounting("data", 2), per_slot(2)] {
         let mut world = World::settled(3);
-        assert!(service.has_lease(&service.task));
+        assert!(service.has_lease(&service.task, world.core(0).intent().claims()));
         world.apply(0, Command::CreateService(service)).unwrap();
         runs(&mut world, [0, 0, 0]);
 

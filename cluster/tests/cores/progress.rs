@@ -7,6 +7,7 @@ use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::{Command, Input, TaskEvent};
 
+use crate::data::allow_many_writers;
 use crate::support::releases::{MINUTE, release_of, set_release};
 use crate::support::{World, spec};
 
@@ -77,7 +78,10 @@ fn paused_slot_keeps_its_release_if_its_node_never_returns() {
 fn only_slots_with_data_keep_their_progress_during_the_next_update() {
     let data = Mount { target: "/data".into(), read_only: false, source: MountSource::Bind("/srv/data".into()) };
     for (mounts, expected) in [(vec![data], [1, 3, 3]), (Vec::new(), [1, 1, 3])] {
-        let mut world = running(1, 3, |spec| spec.task.container.mounts = mounts);
+        let mut world = running(1, 3, |spec| {
+            spec.task.container.mounts = mounts;
+            allow_many_writers(spec);
+        });
         world.update(0, |spec| canary(spec, 2));
         world.run(MINUTE);
         world.update(0, |spec| set_release(spec, 3));

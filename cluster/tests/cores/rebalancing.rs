@@ -9,7 +9,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::{Command, Input, Receipt, ServiceId, TaskId};
+use shoal_cluster::{Command, Receipt, ServiceId, TaskId};
 
 const TASKS: usize = 24;
 /// Longer than the rebalance delay plus all moves.
@@ -257,10 +257,7 @@ fn lose_node_for_good(world: &mut World) {
 fn tasks_with_volumes_of_their_image_are_not_rebalanced() {
     let mut world = cluster();
     let before = lose_node(&mut world, |world| power_off(world, 2));
-    for node in [0, 1] {
-        let services = world.nodes[node].containers.values().map(|order| order.service).collect();
-        world.input(node, Input::AnonymousData(services));
-    }
+    world.write_to_image_volumes(|_| true);
 
     world.start(2);
     world.run(2 * SETTLE);
@@ -276,7 +273,7 @@ fn tasks_with_volumes_of_their_image_are_not_rebalanced() {
 
 fn with_bind_mount(name: &str, replicas: u32, read_only: bool) -> ServiceSpec {
     let mut spec = spec(name, replicas);
-    let source = MountSource::Bind(format!("/srv/{name}"));
+    let source = MountSource::Bind(format!("/srv/{name}/{{{{.Task.Slot}}}}"));
     spec.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only, source });
     spec
 }
@@ -358,8 +355,8 @@ fn tasks_that_use_their_host_stay_when_a_label_changes() {
 }
 
 #[test]
-fn task_with_data_keeps_its_slot_after_a_partition() {
-    let mut world = World::settled(3);
+fn previous_format_keeps_the_task_with_data_after_a_partition() {
+    let mut world = World::in_previous_format(3);
     let db = create(&mut world, with_bind_mount("db", 1, false));
     let original = tasks_of(&world, &[db]);
 

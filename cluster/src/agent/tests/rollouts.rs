@@ -459,3 +459,25 @@ fn missing_image_stops_no_task() {
     world.pass(SECOND * 10);
     assert_eq!(world.running(), [(1, 1), (2, 1)], "the slot restarts the revision that works");
 }
+
+#[test]
+fn overdue_task_fails_the_update_and_runs_until_a_rollback() {
+    let mut world = World::new(&[service(1, "web", 1, 1)]).recovered(Vec::new());
+    let old = world.the_running();
+    world.instant = false;
+    world.intent.write_service(1, &moving(1, |_| ()));
+    world.settle();
+    world.stop(old);
+    world.settle();
+
+    let task = newest(&world, 2);
+    world.event(TaskEvent::Starting(task));
+    world.event(TaskEvent::Overdue(task));
+    assert_eq!(failures(&world).len(), 1);
+    rule(&mut world, Verdict::Paused);
+    assert_eq!(world.in_state(TaskState::Starting), [(1, 2)]);
+
+    rule(&mut world, Verdict::RolledBack);
+    let stopping = world.own().into_iter().find(|report| report.id == task).expect("the task is reported");
+    assert_eq!((stopping.state, stopping.pins_slot()), (TaskState::Stopping, true));
+}

@@ -20,9 +20,11 @@ fn bind(path: &str) -> Mount {
     Mount { target: "/data".into(), read_only: false, source: MountSource::Bind(path.into()) }
 }
 
+/// Returns a service that writes to a host path, and that may move because its label gives it no homes.
 fn database(replicas: u32) -> Service {
     let mut database = with_policy(service(1, "db", replicas, 1), RestartCondition::Any, None);
     database.spec.task.container.mounts = [bind("/srv/data")].into();
+    database.spec.labels.insert("shoal.rebalance".into(), "on".into());
     database
 }
 
@@ -98,6 +100,7 @@ fn only_writable_data_mounts_stop_first() {
         (Mount::volume(name), false),
         (Mount { read_only: true, ..bind("/srv/data") }, false),
         (bind("/var/run/docker.sock"), false),
+        (bind("/var/log/db"), false),
         (with_source(anonymous), false),
         (with_source(MountSource::Tmpfs { bytes_max: None, mode: None }), false),
     ];
@@ -217,10 +220,7 @@ fn one_node_cluster_does_not_wait() {
 
 #[test]
 fn down_nodes_are_not_waited_for() {
-    // Without the label, the slot would wait for its data for 15 s.
-    let mut service = database(1);
-    service.spec.labels.insert("shoal.rebalance".into(), "on".into());
-    let mut world = World::new(&[service]);
+    let mut world = World::new(&[database(1)]);
     set_peer(&mut world, MemberState::Down);
     report_remote(&mut world, &[(1, TaskState::Running)]);
 

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use shoal_cluster::intent::model::constraint::Constraint;
-use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, ServiceSpec};
 use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_cluster::plan::forecast::Change;
+use shoal_cluster::reports::host_paths::PathState;
 use shoal_cluster::{Command, TaskId, TrustCommand};
 
 use super::shut_down;
@@ -80,6 +81,28 @@ fn cut_off_node_stops_before_the_majority_starts() {
         world.side.clear();
         assert_eq!(writer_after(&mut world, 60), successor);
     }
+}
+
+#[test]
+fn host_path_on_a_network_file_system_is_a_share() {
+    let mut db = spec("db", 1);
+    let source = MountSource::Bind("/var/data".to_owned());
+    db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+
+    let mut world = World::settled(3);
+    world.set_path_everywhere("/var/data", PathState::Shared);
+    world.apply(0, Command::CreateService(db)).unwrap();
+    let first = node_after(&mut world, 20).unwrap();
+    assert!(world.all_containers().all(|order| order.fenced), "the first task has a lease");
+
+    world.side.insert(first);
+    assert_eq!(writer_after(&mut world, 25), None);
+    let second = node_after(&mut world, 45).unwrap();
+    world.side.clear();
+    assert!(second != first && node_after(&mut world, 60) == Some(second));
+
+    power_off(&mut world, second);
+    assert!(node_after(&mut world, 60).is_some());
 }
 
 #[test]

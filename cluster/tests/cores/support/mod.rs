@@ -4,6 +4,7 @@
 
 #![allow(unreachable_pub, reason = "part of a test")]
 
+mod disks;
 pub mod recorded;
 pub mod releases;
 pub mod replica;
@@ -20,11 +21,13 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::view::Reported;
-use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
 use shoal_cluster::{
     Action, Cluster, Command, CommandError, Config, Event, Input, Instant, NodeId, Now, Receipt, TaskCommand,
     TaskEvent, TaskId, TaskOrder, wire,
 };
+
+use self::disks::Files;
 
 /// The wall-clock time at which the test starts.
 const START_MS: u64 = 1_700_000_000_000;
@@ -62,6 +65,9 @@ pub struct Node {
     pub core: Option<Cluster>,
     pub disk: Vec<Vec<u8>>,
     pub containers: BTreeMap<TaskId, TaskOrder>,
+    /// The number of containers that this node has started.
+    pub started: usize,
+    files: Files,
     pub events: Vec<Event>,
     /// Returns `true` for the tasks that fail on this node before their process starts.
     pub refuses: fn(&TaskOrder) -> bool,
@@ -97,6 +103,11 @@ pub fn spec(name: &str, replicas: u32) -> ServiceSpec {
     ServiceSpec::new(Name::new(name).unwrap(), replicas, task)
 }
 
+/// Runs the previous release on each node until the node restarts.
+pub fn replaced_at_restart(config: &mut Config) {
+    config.meta.wire_version = if config.epoch == 1 { FORMAT_OLDEST } else { FORMAT };
+}
+
 impl World {
     /// Creates `count` nodes. The first node creates the cluster, and the others use it as their contact.
     pub fn new(count: usize) -> Self {
@@ -107,6 +118,21 @@ impl World {
     pub fn settled(count: usize) -> Self {
         let mut world = Self::new(count);
         world.run_until("the format is raised", |world| world.agreed() && world.core(0).intent().format() == FORMAT);
+        world
+    }
+
+    /// Like [`Self::settled`], but an operator holds the cluster at the format of the previous release.
+    pub fn in_previous_format(count: usize) -> Self {
+        let mut world = Self::tuned(count, replaced_at_restart);
+        world.run_until("all nodes agree", Self::agreed);
+
+        world.restart(0);
+        world.apply(0, Command::HoldFormat(true)).unwrap();
+        for number in 1..count {
+            world.restart(number);
+        }
+        world.run(Duration::from_mins(1));
+        assert_eq!(world.core(0).intent().format(), FORMAT_OLDEST);
         world
     }
 
@@ -149,6 +175,8 @@ impl World {
                 core: None,
                 disk: Vec::new(),
                 containers: BTreeMap::new(),
+                started: 0,
+                files: Files::default(),
                 events: Vec::new(),
                 refuses: |_| false,
                 refused: 0,
@@ -202,7 +230,9 @@ impl World {
         node.core = Some(Cluster::restore(node.id, config, seed, now, node.disk.clone().into_iter()).unwrap());
 
         let found = node.containers.values().map(|order| (order.clone(), TaskState::Running)).collect();
+        self.forget_findings(number);
         self.drain(number);
+        self.report_changed_volumes(number);
         self.input(number, Input::Images(BTreeSet::from(["web:latest@sha256:00".to_string()])));
         self.input(number, Input::Task(TaskEvent::Recovered(found)));
 
@@ -287,6 +317,7 @@ impl World {
                 Action::Notify(event) => self.nodes[number].events.push(event),
             }
         }
+        self.check_host_paths(number);
     }
 
     fn send(&mut self, number: usize, to: NodeId, message: Vec<u8>) {
@@ -306,14 +337,16 @@ impl World {
     }
 
     fn task(&mut self, number: usize, command: TaskCommand) {
+        let node = &self.nodes[number];
         match command {
-            TaskCommand::Start(order) if (self.nodes[number].refuses)(&order) => {
+            TaskCommand::Start(order) if (node.refuses)(&order) || node.files.lacks_source(&order) => {
                 self.nodes[number].refused += 1;
                 let error = format!("cannot create container {}", order.id);
                 self.later(number, Input::Task(TaskEvent::StartFailed { id: order.id, exit_code: None, error }));
             }
             TaskCommand::Start(order) => {
                 let id = order.id;
+                self.nodes[number].started += 1;
                 self.nodes[number].containers.insert(id, order);
                 self.later(number, Input::Task(TaskEvent::Starting(id)));
                 self.later(number, Input::Task(TaskEvent::Running(id)));
