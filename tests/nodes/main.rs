@@ -10,10 +10,12 @@ mod clients;
 mod clocks;
 mod daemon;
 mod dashboard;
+mod data;
 mod demo;
 mod disks;
 mod engine;
 mod failover;
+mod first_starts;
 mod https;
 mod images;
 mod jobs;
@@ -83,6 +85,8 @@ fn main() -> Result<ExitCode> {
     all.extend(problems::suites());
     all.extend(upgrade::suites());
     all.extend([
+        Suite::new("data", data::tests()),
+        Suite::new("first_starts", first_starts::tests()),
         Suite::new("failover", failover::tests()),
         Suite::new("failover/majority", failover::majority::tests()),
         Suite::new("daemon/boot", daemon::boot::tests()),

@@ -14,6 +14,7 @@ pub(crate) mod memory;
 pub(crate) mod office;
 pub(crate) mod power;
 pub(crate) mod registry;
+pub(crate) mod rows;
 pub(crate) mod scripted;
 pub(crate) mod shell;
 pub(crate) mod suites;

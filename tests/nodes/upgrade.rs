@@ -2,6 +2,7 @@
 //!
 //! These tests need root. The mixed clusters also need a released binary, which `.ci/released` builds.
 
+mod data;
 mod guard;
 mod standalone;
 mod stored;
@@ -173,7 +174,11 @@ fn wait_for_format(hosts: &Hosts, format: u64) -> Result<()> {
 
 /// Upgrades the nodes one by one under load, until the cluster follows the rules of the current format.
 fn rolling_upgrade_restarts_no_task_and_loses_no_request(release: &Release) -> Result<()> {
-    let (mut hosts, still) = pages(&release.binary)?;
+    let mut hosts = Hosts::create(&release.binary)?;
+    hosts.separate_disks()?;
+    hosts.create_cluster()?;
+    let with_data = data::create(&hosts)?;
+    let still = create_pages(&hosts)?;
     let page = hosts.settle("page", 3)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
 
@@ -190,7 +195,10 @@ fn rolling_upgrade_restarts_no_task_and_loses_no_request(release: &Release) -> R
     ensure!(hosts.settle("page", 4)?[..3] == page, "{}", hosts.hosts[0].ok("service ps page")?);
     ensure!(hosts.settle("still", 3)? == still, "{}", hosts.hosts[0].ok("service ps still")?);
     ensure!(hosts.task_count("still")? == 3 && hosts.task_count("page")? == 4, "another task was started");
-    check_load(load, "an upgrade of three nodes")
+    data::check_claims(&hosts, &with_data)?;
+    check_load(load, "an upgrade of three nodes")?;
+
+    data::check_later_tasks(&mut hosts, &with_data)
 }
 
 /// Covers every order in which three nodes can be upgraded and downgraded. After each step, the test makes a change

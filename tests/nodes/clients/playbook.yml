@@ -36,6 +36,7 @@
             name: app
             image: "web:1"
             replicas: 2
+            labels: { shoal.writers: many }
             env: { A: b }
             hosts: { db: 192.0.2.9 }
             networks: [{ name: back, aliases: [www] }]

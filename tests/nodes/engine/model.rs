@@ -39,7 +39,7 @@ const ALLOWED_DIFFERENCES: &[(&str, &str)] = &[
     ("Id Name Created State.Pid State.StartedAt State.Health.Log", "they identify one container or run"),
     ("GraphDriver.Data Mounts.0.Source HostConfig.CgroupParent", "each owner has its own directory and cgroup"),
     ("HostnamePath HostsPath ResolvConfPath", "each container has its own files"),
-    ("Mounts.0.Name", "the anonymous volumes of a task have no name"),
+    ("Mounts.0.Name", "each has its own anonymous volume"),
     ("Config.Image", "a service is pinned to a digest"),
     ("Config.Labels.com.docker.swarm", "only tasks have Swarm's labels"),
     ("HostConfig.MemorySwappiness", "`docker run` sends -1 for the default"),
@@ -107,7 +107,8 @@ fn task_gets_the_volumes_of_its_image(engines: &mut Engines) -> Result<()> {
     ensure!(Path::new(&directory).join("copy").exists(), "{directory} is not the volume");
 
     remove_service(engines, "store", &task)?;
-    engines.soon(WORKER, &format!("test -e {directory} || echo removed"), "removed")
+    ensure!(Path::new(&directory).join("copy").exists(), "the changed volume was removed with its service");
+    prune_volumes(engines, "store")
 }
 
 fn image_volume_can_be_a_link_or_a_file_or_contain_a_secret(engines: &mut Engines) -> Result<()> {
@@ -122,6 +123,7 @@ fn image_volume_can_be_a_link_or_a_file_or_contain_a_secret(engines: &mut Engine
     engines.sh(WORKER, &format!("docker exec {task} touch /link/file"))?;
 
     remove_service(engines, "linked", &task)?;
+    prune_volumes(engines, "linked")?;
     engines.sh(MANAGER, "docker secret rm nested").map(drop)
 }
 
@@ -144,6 +146,11 @@ fn start_task(engines: &Engines, name: &str, arguments: &str) -> Result<String> 
 fn remove_service(engines: &Engines, name: &str, task: &str) -> Result<()> {
     engines.sh(MANAGER, &format!("docker service rm {name}"))?;
     engines.soon(WORKER, &format!("docker ps -q -f id={task}"), "")
+}
+
+/// Prunes the worker's anonymous volumes until those of a removed service are gone.
+fn prune_volumes(engines: &Engines, service: &str) -> Result<()> {
+    engines.soon(WORKER, &format!("docker volume prune -f >&2; ls data/volumes | grep '^{service}[.]' || true"), "")
 }
 
 /// Returns the values of `docker inspect` by their paths, such as `Config.Cmd.0`.

@@ -89,7 +89,8 @@ pub(super) fn writer_moves_after_its_image(site: &mut Site) -> Result<()> {
     let data = site.cluster.path("written");
     fs::create_dir(&data)?;
     site.load(0, "writer:1", "1")?;
-    let mount = format!("--mount type=bind,source={},target=/data", data.display());
+    let share = format!("volume-opt=type=none,volume-opt=o=bind,volume-opt=device={}", data.display());
+    let mount = format!("--mount source=written,target=/data,{share}");
     site.ok(0, &format!("service create --name writer {QUICK} {mount} --constraint node.hostname==node1 writer:1"))?;
     let tasks = site.cluster.settle("writer", 1)?;
 

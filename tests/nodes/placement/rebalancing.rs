@@ -1,17 +1,15 @@
 //! Tests which tasks move when a node is drained, loses power or returns.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use serde_json::json;
 
 use crate::support::hosts::Hosts;
 use crate::support::lab::{PAGE, places};
-use crate::support::shell::IDLE;
-use crate::support::{Lab, tools, until};
+use crate::support::shell::{IDLE, load_image_with_volume, shell};
+use crate::support::{Lab, until};
 
 const SERVICES: usize = 9;
 const REPLICAS: usize = 2;
@@ -59,24 +57,30 @@ pub(crate) fn only_the_tasks_of_a_lost_node_move(hosts: &mut Hosts) -> Result<()
 }
 
 pub(crate) fn tasks_with_volumes_of_their_image_stay(hosts: &mut Hosts) -> Result<()> {
-    let config = json!({ "Volumes": { "/data": {} } });
-    let archive = tools::archive_with(&hosts.path("store"), "store:1", &config, &tools::TOOLS, |_: &Path| Ok(()))?;
+    load_image_with_volume(hosts, "store:1", "first")?;
     let first = &hosts.hosts[0];
-    first.ok(&format!("image load {}", archive.display()))?;
     first.ok("node update --availability drain node3")?;
-    first.ok("service create --name store --replicas 6 --init store:1 sleep 10000")?;
-    first.ok(&format!("service create --name plain --replicas 6 {IDLE}"))?;
+    // The commands watch the tasks for long enough that their nodes notice the writes.
+    let options = "--replicas 6 --init --update-monitor 3s store:1";
+    shell(first, &format!("shoal service create --name store {options} sh -c 'touch /data/row; exec sleep 10000'"))?;
+    first.ok(&format!("service create --name plain {options} sleep 10000"))?;
     let before = running(hosts, "store")?;
 
     first.ok("node update --availability active node3")?;
-    until("the service without volumes is rebalanced", || {
+    until("the service with untouched volumes is rebalanced", || {
         ensure!(running(hosts, "plain")?.values().filter(|node| *node == "node3").count() == 2);
         Ok(())
     })?;
     thread::sleep(QUIET);
     ensure!(before.len() == 6 && running(hosts, "store")? == before, "a task has lost its volume");
 
-    first.ok("service rm store plain").map(drop)
+    first.ok("service rm store plain")?;
+    for host in &hosts.hosts {
+        until("the changed volumes are pruned", || {
+            shell(host, "shoal volume prune && ! ls data/volumes | grep ^store")
+        })?;
+    }
+    Ok(())
 }
 
 /// Checks that every task in `these` is also in `others`, unless it runs on the third node.

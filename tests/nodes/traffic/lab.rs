@@ -73,7 +73,7 @@ impl Lab {
 
     /// Returns the options that let a task run this test program and report to the test.
     ///
-    /// The mounts are read-only, because a writable bind mount changes the order in which tasks move.
+    /// The mounts are read-only, because a writable host path can tie a task to its node.
     pub(crate) fn task_options(&self) -> Result<String> {
         let mount = |source: &Path, target| format!("--mount type=bind,source={},target={target},ro", source.display());
         let program = mount(&env::current_exe()?, "/program");

@@ -29,7 +29,7 @@ pub(super) use self::revisions::{Revisions, own_tasks};
 use super::{Listing, releases, trial};
 use crate::support::harness::{self, Trial};
 use crate::support::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, until};
+use crate::support::{PROGRAM, rows, until};
 
 /// The options and the command of a task that only waits.
 const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 idle";
@@ -49,6 +49,9 @@ pub(super) fn tests() -> Vec<Trial> {
 
     for release in releases() {
         add(cluster(release), "stored_state_opens_completely", stored_state_opens_completely);
+        if release.format >= objects::TASK_DATA_FORMAT {
+            add(cluster(release), "tasks_find_their_data", tasks_find_their_data);
+        }
         if release.format >= manager::AUTOLOCK_FORMAT {
             add(manager::archive(release), "locked_manager_opens", manager::locked_manager_opens);
         }
@@ -114,6 +117,24 @@ fn stored_state_opens_completely(archive: &Archive) -> Result<()> {
     check_history(hosts)?;
     revisions::check_empty_updates(hosts)?;
     check_contents_are_kept(hosts)
+}
+
+/// Starts all nodes together, as after a power cut. The second node has data for which format 18 has no claim.
+fn tasks_find_their_data(archive: &Archive) -> Result<()> {
+    let mut site = archive.unpack(Path::new(PROGRAM))?;
+    for index in 0..archive.nodes {
+        site.launch(index)?;
+    }
+
+    let hosts = &site.hosts;
+    hosts.ready()?;
+    objects::check_task_data(hosts)?;
+    prints(&hosts.hosts[0], "exec unnamed.1 cat /data/file", &["in the anonymous volume"])?;
+    rows::wait_for_claim(&hosts.hosts[0], "unnamed.1.", "node2")?;
+
+    hosts.hosts[0].ok("service update --force unnamed")?;
+    hosts.settle("unnamed", 1)?;
+    prints(&hosts.hosts[0], "exec unnamed.1 cat /data/file", &["in the anonymous volume"])
 }
 
 fn check_worker_alone(worker: &Host) -> Result<()> {

@@ -33,8 +33,8 @@ pub(crate) fn volume_keeps_data_and_pins_tasks(lab: &mut Lab) -> Result<()> {
         Ok(())
     })?;
 
-    // Additional slots run on the volume's node.
-    lab.ok("service scale --detach store=3")?;
+    // Additional slots that may share the volume run on its node.
+    lab.ok("service update --detach --label-add shoal.writers=many --replicas 3 store")?;
     lab.settle("store", 3)?;
     let nodes: Vec<Value> = lab.nodes[0].running("store")?.iter().map(|task| task["NodeID"].clone()).collect();
     ensure!(nodes.iter().all(|node| *node == nodes[0]), "{nodes:?}");

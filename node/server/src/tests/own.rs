@@ -34,7 +34,7 @@ services:
     stop_grace_period: 5s
     deploy:
       replicas: 2
-      labels: { a: b }
+      labels: { a: b, shoal.writers: many }
       resources: { limits: { cpus: '0.5', memory: 50M }, reservations: { memory: 10M } }
       placement: { constraints: ["node.labels.disk == ssd"], preferences: [{ spread: node.labels.zone }] }
       update_config: { parallelism: 2, delay: 10s, max_failure_ratio: 0.1 }

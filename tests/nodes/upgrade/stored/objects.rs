@@ -11,6 +11,9 @@ use crate::support::hosts::{Host, Hosts};
 use crate::support::until;
 use crate::upgrade::standalone;
 
+/// The first format whose archive has the services `bound`, `unnamed` and `pair`.
+pub(super) const TASK_DATA_FORMAT: u64 = 18;
+
 /// Checks all objects of a cluster with this format. Some checks change their objects, so call this only once.
 pub(super) fn check(hosts: &Hosts, format: u64) -> Result<()> {
     check_format_1_objects(hosts)?;
@@ -125,7 +128,9 @@ pub(super) fn check_loopback_port(host: &Host) -> Result<()> {
 }
 
 /// `bound`, `unnamed` and `pair` have written their data on the second node. No constraint keeps them there.
-fn check_task_data(hosts: &Hosts) -> Result<()> {
+///
+/// The path of `bound` is in `/run` and is the same directory on all hosts, so it gets no home.
+pub(super) fn check_task_data(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[1];
     hosts.settle("bound", 1)?;
     prints(manager, "exec bound.1 cat /data/file", &["on the host"])?;
@@ -135,7 +140,7 @@ fn check_task_data(hosts: &Hosts) -> Result<()> {
         prints(manager, &format!("exec {task} cat /data/pair.1 /data/pair.2"), &["pair.1pair.2"])?;
     }
 
-    // After a reboot, the task gets a new anonymous volume. The old volume must stay on the disk.
+    // Format 18 has no claim for this volume, so the slot can have moved while the node was off. The files must stay.
     hosts.settle("unnamed", 1)?;
     let volumes = manager.node.directory.join("data/volumes");
     manager.shell(&format!("grep --recursive --quiet 'in the anonymous volume' '{}'", volumes.display()))?;

@@ -1,0 +1,71 @@
+//! Tests that the `VOLUME` of an image belongs to its slot.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+
+use crate::support::hosts::Hosts;
+use crate::support::shell::load_image_with_volume;
+use crate::support::{rows, until};
+
+pub(super) fn image_volume_outlives_its_tasks(hosts: &mut Hosts) -> Result<()> {
+    rows::set_first_two_nodes(hosts, "pause")?;
+    rows::create(&hosts.hosts[0], "db", "store:1")?;
+    rows::write(&hosts.hosts[0], "db.1", "before the crash")?;
+
+    // The crash may come before the node has noticed the write.
+    let mut tasks = hosts.settle("db", 1)?;
+    hosts.hosts[2].ok(&format!("kill {}", tasks[0]))?;
+    tasks = check_next_task(hosts, &tasks, "before the crash")?;
+    rows::wait_for_claim(&hosts.hosts[0], "db.1.", "node3")?;
+    rows::set_first_two_nodes(hosts, "active")?;
+
+    rows::write(&hosts.hosts[0], "db.1", "before the update")?;
+    hosts.hosts[0].ok("service update --env-add TZ=Europe/Paris db")?;
+    tasks = check_next_task(hosts, &tasks, "before the update")?;
+
+    rows::write(&hosts.hosts[0], "db.1", "before the reboot")?;
+    hosts.hosts[2].shut_down()?;
+    hosts.hosts[2].up(&[])?;
+    hosts.ready()?;
+    tasks = check_next_task(hosts, &tasks, "before the reboot")?;
+
+    rows::write(&hosts.hosts[0], "db.1", "before the name")?;
+    hosts.hosts[0].ok("service update --mount-add source=named,target=/data db")?;
+    check_next_task(hosts, &tasks, "before the name")?;
+    let stored = fs::read_to_string(hosts.hosts[2].node.directory.join("data/volumes/named/_data/row"))?;
+    ensure!(stored == "before the name", "the named volume has {stored:?}");
+
+    rows::check_only_on_third(&hosts.hosts[0], "db")?;
+    hosts.hosts[0].ok("service rm db").map(drop)
+}
+
+/// Waits until another task of `db` runs, checks its row, and returns it.
+fn check_next_task(hosts: &Hosts, previous: &[String], row: &str) -> Result<Vec<String>> {
+    let tasks = until("the task is replaced", || {
+        let tasks = hosts.settle("db", 1)?;
+        ensure!(tasks != previous, "{tasks:?} still runs");
+        Ok(tasks)
+    })?;
+    rows::check(&hosts.hosts[0], "db.1", row)?;
+    Ok(tasks)
+}
+
+pub(super) fn only_an_untouched_volume_is_filled_again(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    load_image_with_volume(hosts, "store:2", "second")?;
+    for name in ["assets", "blog"] {
+        // On another node, the volume would be new for that reason alone.
+        rows::create(first, name, "--constraint node.hostname==node2 store:1")?;
+    }
+    rows::write(first, "blog.1", "post")?;
+
+    for (name, expected) in [("assets", "second"), ("blog", "first")] {
+        first.ok(&format!("service update --image store:2 {name}"))?;
+        hosts.settle(name, 1)?;
+        let seed = first.ok(&format!("exec {name}.1 cat /data/seed"))?;
+        ensure!(seed == expected, "{name} has the files of the {seed} image");
+    }
+    rows::check(first, "blog.1", "post")?;
+    first.ok("service rm assets blog").map(drop)
+}
