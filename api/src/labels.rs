@@ -45,6 +45,7 @@ struct Known {
 const KNOWN: &[Known] = &[
     Known { name: "shoal.partition", place: Place::Service, needs: None },
     Known { name: "shoal.rebalance", place: Place::Service, needs: None },
+    Known { name: "shoal.writers", place: Place::Service, needs: None },
     Known { name: "shoal.schedule", place: Place::Service, needs: None },
     Known { name: "shoal.schedule.timezone", place: Place::Service, needs: Some("shoal.schedule") },
     Known { name: "shoal.schedule.overlap", place: Place::Service, needs: Some("shoal.schedule") },

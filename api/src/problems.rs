@@ -61,8 +61,6 @@ pub enum ProblemKind {
     ContainerUnhealthy,
     /// Two nodes have each created a volume with the same name.
     VolumeDiverged,
-    /// A task has moved away from the node on which it wrote to a bind mount.
-    DataLeftBehind,
     FailoverWaiting,
     /// No node can take a task of a job, of a global service, or of a service whose old tasks still run.
     PlacementBlocked,
@@ -139,7 +137,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 49] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -159,7 +157,6 @@ impl ProblemKind {
         Self::ContainerRestarting,
         Self::ContainerUnhealthy,
         Self::VolumeDiverged,
-        Self::DataLeftBehind,
         Self::FailoverWaiting,
         Self::PlacementBlocked,
         Self::UpdatePaused,
@@ -214,7 +211,6 @@ impl ProblemKind {
             Self::ContainerRestarting => "container-restarting",
             Self::ContainerUnhealthy => "container-unhealthy",
             Self::VolumeDiverged => "volume-diverged",
-            Self::DataLeftBehind => "data-left-behind",
             Self::FailoverWaiting => "failover-waiting",
             Self::PlacementBlocked => "placement-blocked",
             Self::UpdatePaused => "update-paused",
@@ -258,7 +254,6 @@ impl ProblemKind {
             | Self::RouteFailing
             | Self::ObjectMissing
             | Self::JobFailed
-            | Self::DataLeftBehind
             | Self::PlacementBlocked
             | Self::UpdatePaused
             | Self::UpdateRolledBack
@@ -323,6 +318,11 @@ mod tests {
         let documented: Vec<&str> = rows.map(|(code, _)| code).collect();
         assert_eq!(documented, ProblemKind::ALL.map(ProblemKind::word));
         assert_eq!(ProblemKind::ALL.len(), ProblemKind::Warning as usize + 1, "a kind is missing from ALL");
+    }
+
+    #[test]
+    fn code_of_an_earlier_release_is_a_warning() {
+        assert_eq!(serde_json::from_str::<ProblemKind>("\"data-left-behind\"").unwrap(), ProblemKind::Warning);
     }
 
     #[test]

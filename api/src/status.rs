@@ -5,6 +5,8 @@
 
 use std::net::SocketAddr;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_cluster::plan::placement::{Assignments, Inputs, Load};
@@ -46,6 +48,10 @@ pub struct Status {
     /// whether they work.
     #[serde(default)]
     pub unchecked: Vec<String>,
+    /// The mounts that tie a service to a node and the change that frees it, by the name of the service. A single
+    /// replica with only named volumes is not listed.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ties: BTreeMap<String, String>,
     pub reserved: Reserved,
     #[serde(default)]
     pub upgrade: UpgradeStatus,
@@ -95,6 +101,9 @@ pub struct UpgradeStatus {
     pub behind: Vec<NodeBehind>,
     /// Services written by a newer release than this node runs. This node does not change their tasks.
     pub frozen: Vec<String>,
+    /// Before format 19, the services that their host paths will then tie to a node, as in `db (/srv/db)`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub will_wait: Vec<String>,
 }
 
 /// A node whose release cannot read the newest format.

@@ -35,7 +35,7 @@ pub struct ClusterVolume {
     /// The number of standalone containers that mount the volume, including stopped containers.
     pub containers: usize,
     pub labels: BTreeMap<String, String>,
-    /// The path of the data, if it is on the node that sent this response.
+    /// The path of the data, if it is on the node that sent this response. For a home, the host path on any node.
     pub mountpoint: String,
     /// The copies on other nodes than `node`.
     pub copies: Vec<VolumeCopy>,
@@ -92,8 +92,6 @@ pub struct DrainStatus {
     pub blocked: Vec<BlockedService>,
     /// The services on other nodes that stop if this node shuts down, because the others then lack a majority.
     pub needed_by: Vec<String>,
-    /// Describes each task that moves away from its data in a bind mount.
-    pub left_behind: Vec<String>,
     /// The slots that still have a task on the node, such as `web.1`.
     pub running: Vec<String>,
     /// The slots that have left the node and do not run on their new node yet.
@@ -111,7 +109,7 @@ pub struct BlockedService {
     pub tasks: usize,
     /// The number of tasks that keep running on other nodes.
     pub remaining: usize,
-    /// The volumes that tie these tasks to the node.
+    /// The volumes that tie these tasks to the node, and with which they can move.
     pub volumes: Vec<String>,
     /// Why the tasks cannot move.
     pub reason: String,

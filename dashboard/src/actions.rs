@@ -229,7 +229,6 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             let status = api.drain_status(id).await?;
             let waiting = status.blocked.iter().filter(|blocked| blocked.tasks > 0);
             page.warnings = waiting.map(BlockedService::describe).map(|text| capitalised(&text)).collect();
-            page.warnings.extend(status.left_behind.iter().cloned());
             format!("The node stops accepting tasks, and gives up its {}.", counted(status.running.len(), "task"))
         }
         Action::Activate => "The node accepts tasks again, and some tasks may move to it.".to_owned(),

@@ -9,12 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use nix::sys::signal::Signal;
 
+use crate::support::PROGRAM;
 use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::shell::{IDLE, load_image, shell, wait_for_output};
-use crate::support::{PROGRAM, until};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     node_with_a_stalled_disk_keeps_its_tasks,
@@ -23,7 +22,6 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     update_is_not_completed_while_tasks_without_room_are_outdated,
     node_without_a_link_takes_over_only_on_request,
     node_with_another_way_to_its_clients_takes_over,
-    data_left_behind_is_still_reported_after_a_reboot,
 ];
 
 /// Much longer than the detection of a failed node takes.
@@ -106,25 +104,6 @@ fn tasks_without_room_still_count_as_running(hosts: &mut Hosts) -> Result<()> {
     wait_for_output(first, "shoal service ps --no-trunc web", &["no suitable node"])?;
     wait_for_output(first, "shoal service ls", &["3/3"])?;
     first.ok("service update --detach --reserve-memory 0 web").map(drop)
-}
-
-fn data_left_behind_is_still_reported_after_a_reboot(hosts: &mut Hosts) -> Result<()> {
-    let directory = hosts.path("orders");
-    std::fs::create_dir(&directory)?;
-    let mount = format!("--mount type=bind,source={},target=/data", directory.display());
-    hosts.hosts[0].ok(&format!("service create --name db --constraint node.hostname==node3 {mount} {IDLE}"))?;
-    hosts.hosts[0].ok("service update --constraint-rm node.hostname==node3 db")?;
-
-    let third = &mut hosts.hosts[2];
-    third.signal(Signal::SIGTERM)?;
-    until("the daemon exits", || third.exit_status().map(drop))?;
-    third.up(&[])?;
-    hosts.settle("web", 3)?;
-
-    for host in [&hosts.hosts[2], &hosts.hosts[0]] {
-        wait_for_output(host, "shoal status", &["db has left data behind on node3"])?;
-    }
-    hosts.hosts[0].ok("service rm db").map(drop)
 }
 
 fn node_without_a_link_takes_over_only_on_request(hosts: &mut Hosts) -> Result<()> {

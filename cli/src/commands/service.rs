@@ -22,6 +22,7 @@ mod reload;
 mod restart;
 mod rolling;
 mod schedule;
+pub(super) mod ties;
 mod update;
 mod uses;
 
@@ -262,6 +263,10 @@ async fn run_scale(
         for (id, (_, replicas)) in scaled.iter().zip(scales).collect::<BTreeMap<_, _>>() {
             let current = client.service(id).await?.spec.unwrap_or_default();
             overwritten::check(&ServiceSpec::default(), &current, |spec| set_replicas(spec, *replicas))?;
+        }
+        if !wait.quiet {
+            let names: Vec<&str> = scales.iter().map(|(name, _)| name.as_str()).collect();
+            ties::print(&names, client, output).await;
         }
     }
     Ok(code)

@@ -239,6 +239,7 @@ mod tests {
             agreed: false,
             problems: Some(Vec::new()),
             notes: Vec::new(),
+            ties: [].into(),
             warnings: Vec::new(),
             node: NodeStatus {
                 id: "id-a".to_owned(),

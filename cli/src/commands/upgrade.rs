@@ -12,6 +12,7 @@ use clap::Args;
 use shoal_api::status::{NodeBehind, UpgradeStatus};
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
+use shoal_cluster::intent::model::home::FORMAT_WITH_HOMES;
 
 use super::machines::health::{Cluster, PATIENCE, POLL_INTERVAL};
 use super::output::Output;
@@ -53,7 +54,7 @@ pub(super) async fn run(
     if args.hold {
         client.hold_format(true).await?;
     } else if args.finish {
-        finish(client).await?;
+        finish(client, output).await?;
     }
 
     let status = client.status().await?;
@@ -62,7 +63,11 @@ pub(super) async fn run(
 }
 
 /// Ends the hold, and waits until a manager has activated the format that all nodes support.
-async fn finish(client: &Client) -> anyhow::Result<()> {
+async fn finish(client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    let before = client.status().await?.upgrade;
+    if before.in_force < FORMAT_WITH_HOMES && before.possible >= FORMAT_WITH_HOMES {
+        output.lines(&waiting_services(&before))?;
+    }
     client.hold_format(false).await?;
 
     let started = Instant::now();
@@ -108,7 +113,24 @@ fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
              release of the other nodes on it, or run `shoal node rm {name}`"
         ));
     }
+    if !upgrade.will_wait.is_empty() {
+        lines.extend(waiting_services(upgrade));
+    }
     lines.extend(warnings(upgrade));
+    lines
+}
+
+/// Lists the services that stop failing over when the cluster gets homes.
+fn waiting_services(upgrade: &UpgradeStatus) -> Vec<String> {
+    let mut lines = vec![format!(
+        "From format {FORMAT_WITH_HOMES} on, these services wait for the node with their data instead of moving:"
+    )];
+    for service in &upgrade.will_wait {
+        lines.push(format!("  {service}, unless the data is on a network file system"));
+    }
+    lines
+        .push("  each service with one replica that writes to an anonymous volume or to its image's VOLUME".to_owned());
+    lines.push("`shoal why SERVICE` then names the mount, and the change that frees the service.".to_owned());
     lines
 }
 
@@ -154,6 +176,13 @@ mod tests {
     fn format_that_is_about_to_rise_is_not_called_the_newest() {
         let upgrade = UpgradeStatus { in_force: 18, possible: 19, newest: 19, ..Default::default() };
         assert_eq!(lines(&upgrade)[1], "All nodes support format 19, but no manager has enabled it yet.");
+    }
+
+    #[test]
+    fn held_format_lists_the_services_that_will_wait() {
+        let will_wait = vec!["db (/srv/db)".to_owned()];
+        let upgrade = UpgradeStatus { in_force: 18, possible: 19, held: true, will_wait, ..Default::default() };
+        assert_eq!(lines(&upgrade)[3], "  db (/srv/db), unless the data is on a network file system");
     }
 
     #[test]

@@ -16,12 +16,13 @@ use shoal_engine::images::copies;
 use shoal_sys::readers;
 use tokio::task::JoinError;
 
+use crate::describe::attempts;
 use crate::describe::names::{node_name, service_name, slot_name};
-use crate::describe::{attempts, host_data};
+use crate::describe::ties::Tie;
 
 type Slot = (ServiceId, u32);
 
-/// Returns a warning for each service that loses tasks or leaves data behind while a node is drained.
+/// Returns a warning for each service that loses tasks while a node is drained.
 pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
     let status = status(views, id).await?;
     let mut waiting = status.blocked.iter().filter(|blocked| blocked.tasks > 0);
@@ -29,7 +30,6 @@ pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, Join
     if waiting.any(|blocked| !blocked.volumes.is_empty()) {
         warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
     }
-    warnings.extend(status.left_behind);
     Ok(warnings)
 }
 
@@ -75,7 +75,6 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
         drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
         blocked: blocked(views, &forecast, id, &affected),
         needed_by: needed_by(views, &forecast, id),
-        left_behind: left_behind(views, &forecast, id, &live),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
         images: copies::moving(views, &id),
@@ -85,38 +84,39 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
 /// Returns the services that have slots without a node once the node `id` is drained, because of that drain.
 ///
 /// Slots that have completed do not count as tasks. Their service is still listed if it has volumes on the node, so
-/// that `--move-volumes` moves them.
+/// that `--move-volumes` moves them. The volumes of a slot with a host path are not listed, because it cannot follow.
 fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
     let before = forecast.before.assignments();
     let after = forecast.after.assignments();
 
     let mut blocked = Vec::new();
     for service in replicated(views) {
-        let (_, task) = views.effective(service);
-        let volumes_here = |slot: u32| {
-            let here = task.container.volumes_of_slot(slot).filter(|name| views.volumes.get(name) == Some(&id));
-            here.map(|name| name.to_string())
-        };
+        let tie_here = |slot: u32| Tie::of(views, service, slot).filter(|tie| tie.node == id);
         let is_blocked = |number: &u32| {
             let slot = (service.id, *number);
             let is_affected = before.get(&slot).is_some() || affected.contains(&slot);
-            after.get(&slot).is_none() && (is_affected || volumes_here(*number).next().is_some())
+            after.get(&slot).is_none() && (is_affected || tie_here(*number).is_some())
         };
 
         let slots: Vec<u32> = (1..=service.spec.replicas).filter(is_blocked).collect();
         let Some(first) = slots.first() else { continue };
         let tasks = slots.iter().filter(|slot| !attempts::is_done(views, (service.id, **slot))).count();
-        let volumes: BTreeSet<String> = slots.iter().flat_map(|slot| volumes_here(*slot)).collect();
+        let ties: Vec<Tie> = slots.iter().filter_map(|slot| tie_here(*slot)).collect();
+        let movable = ties.iter().filter(|tie| tie.is_movable());
+        let volumes: BTreeSet<String> = movable.flat_map(Tie::names).map(ToString::to_string).collect();
         let volumes: Vec<String> = volumes.into_iter().collect();
         if tasks == 0 && volumes.is_empty() {
             continue;
         }
 
         let node = node_name(views, &id);
-        let reason = match volumes.as_slice() {
-            [] => forecast.after.why(&service.id, *first).map_or("no suitable node".to_owned(), |why| why.to_string()),
-            [volume] => format!("its volume {volume} is on {node}"),
-            several => format!("its volumes {} are on {node}", several.join(", ")),
+        let reason = match (ties.iter().find(|tie| !tie.is_expected()), volumes.as_slice()) {
+            (Some(tie), _) => tie.describe(views, "it"),
+            (None, []) => {
+                forecast.after.why(&service.id, *first).map_or("no suitable node".to_owned(), |why| why.to_string())
+            }
+            (None, [volume]) => format!("its volume {volume} is on {node}"),
+            (None, several) => format!("its volumes {} are on {node}", several.join(", ")),
         };
         blocked.push(BlockedService {
             service: service.spec.name.to_string(),
@@ -138,23 +138,6 @@ fn needed_by(views: &Views, forecast: &Forecast, id: NodeId) -> Vec<String> {
     services.iter().map(|service| service_name(views, service)).collect()
 }
 
-/// Describes the slots with a live task on the node `id` that move away from their data in a bind mount.
-fn left_behind(views: &Views, forecast: &Forecast, id: NodeId, live: &BTreeSet<Slot>) -> Vec<String> {
-    let after = forecast.after.assignments();
-
-    let mut described = Vec::new();
-    for service in replicated(views) {
-        for slot in live.range((service.id, 0)..=(service.id, u32::MAX)) {
-            if let Some(to) = after.get(slot)
-                && let Some(data) = host_data::left_behind(views, service, slot.1, &id)
-            {
-                described.push(format!("{} moves to {}, but {data}", slot_name(views, slot), node_name(views, to)));
-            }
-        }
-    }
-    described
-}
-
 fn replicated(views: &Views) -> impl Iterator<Item = &Service> {
     views.services.iter().filter(|service| service.spec.mode == Mode::Replicated)
 }
@@ -170,13 +153,15 @@ fn is_up(views: &Views, id: &NodeId) -> bool {
 #[cfg(test)]
 mod tests {
     use shoal_cluster::intent::model::constraint::Constraint;
-    use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+    use shoal_cluster::intent::model::home::HomeKind;
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
     use shoal_cluster::membership::member::MemberState;
     use shoal_cluster::plan::placement::{Placement, ServiceInput};
     use shoal_cluster::reports::attempts::Attempts;
     use shoal_engine::testing::cluster::{node, node_input, views};
 
     use super::*;
+    use crate::describe::ties::tests::{DB, add_home, add_volume};
 
     /// Returns views in which `db` has a volume on node 1, and `web` has these constraints.
     fn cluster(constraints: Vec<Constraint>) -> Views {
@@ -218,17 +203,18 @@ mod tests {
     }
 
     #[test]
-    fn forecast_names_the_bind_mounts_that_tasks_move_away_from() {
-        let left_behind = |constraints| {
-            let mut views = cluster(constraints);
-            let source = MountSource::Bind("/srv/web".to_owned());
-            let mount = Mount { target: "/data".to_owned(), read_only: false, source };
-            views.services[1].spec.task.container.mounts = vec![mount];
-            status_of(&views, node(1)).left_behind
-        };
+    fn home_blocks_until_its_task_has_completed_and_is_never_moved() {
+        let mut views = views();
+        add_volume(&mut views, DB, 1);
+        add_home(&mut views, DB, "/srv/db", HomeKind::Written, 1);
 
-        assert_eq!(left_behind(Vec::new()), ["web.1 moves to node-b, but its data in /srv/web stays on node-a"]);
-        assert!(left_behind(vec![Constraint::node(&node(1))]).is_empty(), "a task that cannot move leaves nothing");
+        let blocked = status_of(&views, node(1)).blocked;
+        let expected =
+            "service db cannot move and stops: host path /srv/db and volume data tie it to node node-a; to free";
+        assert!(blocked[0].describe().starts_with(expected) && blocked[0].volumes.is_empty(), "{blocked:?}");
+
+        views.attempts.insert((views.services[DB].id, 1), Attempts { next: Next::Done, ..Attempts::default() });
+        assert!(status_of(&views, node(1)).blocked.is_empty());
     }
 
     #[test]

@@ -9,7 +9,6 @@ mod clients;
 mod conflicts;
 mod effects;
 mod endpoints;
-mod host_data;
 mod jobs;
 mod managers;
 mod nodes;
@@ -106,7 +105,6 @@ fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
             let mut found = services::of(views, &mut reasons, service, now_ms);
             found.extend(endpoints::of(views, service, now_ms));
             found.extend(rollouts::of(views, service, now_ms));
-            found.extend(host_data::left_behind(views, service));
             found
         };
         found.extend(services::process_limit(views, service));
@@ -128,7 +126,7 @@ fn in_order(mut problems: Vec<Problem>) -> Vec<Problem> {
 pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str) -> bool {
     use ProblemKind::{CrashLoop, OutOfMemory, PlacementBlocked, PortNotListening, RouteFailing, ServiceDegraded};
 
-    // A later release has sent this alert, and only that release can tell when it ends.
+    // Only a later release can tell when an alert that it has sent ends. The codes of earlier releases have ended.
     let Some(kind) = ProblemKind::ALL.into_iter().find(|kind| kind.word() == code) else {
         return views.members.iter().any(|member| member.meta.wire_version > shoal_cluster::wire::extension::FORMAT);
     };

@@ -30,20 +30,6 @@ const CASES: &[Case] = &[
         ..DEFAULTS
     },
     Case {
-        name: "orders",
-        setup: "app --constraint node.hostname==node3; update --constraint-rm node.hostname==node3 --rebalance off",
-        breakage: "shoal plan --drain node3 | grep 'orders.1: node3 .* stays on node3' &&
-                   shoal node drain node3 2>&1 | grep 'orders.1 moves to node., but its data in .* stays on node3'",
-        code: "data-left-behind",
-        says: &["has also run on node3"],
-        advice: Reveals {
-            text: "node3",
-            repair: "shoal node update --availability active node3; update --constraint-add node.hostname==node3",
-        },
-        finally: "shoal service rm $NAME",
-        ..DEFAULTS
-    },
-    Case {
         name: "both",
         setup: "app --replicas 0; shoal status --wait 60",
         breakage: "cut_off; update --env-add RELEASE=1; NODE=3; update --env-add RELEASE=3; reconnect",

@@ -13,7 +13,7 @@ use super::options::{ListArgs, PolicyArgs, labels};
 use super::rolling::RollingArgs;
 use super::schedule::ScheduleArgs;
 use super::uses::UseArgs;
-use super::{CompatibilityArgs, WaitArgs, converge};
+use super::{CompatibilityArgs, WaitArgs, converge, ties};
 use crate::commands::output::Output;
 use crate::logins;
 
@@ -62,7 +62,14 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     let created = logins::logged_in(client, super::image_of(&spec)).await.create_service(&spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);
-    converge(wait, &created.id, client, output).await
+
+    let code = converge(wait, &created.id, client, output).await?;
+    if code == ExitCode::SUCCESS && !wait.detach && !wait.quiet {
+        // The node chooses a name if the spec has none.
+        let name = client.service(&created.id).await?.spec.and_then(|spec| spec.name);
+        ties::print(name.as_deref().as_slice(), client, output).await;
+    }
+    Ok(code)
 }
 
 fn spec(args: ServiceCreateArgs) -> anyhow::Result<ServiceSpec> {

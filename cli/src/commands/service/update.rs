@@ -16,7 +16,7 @@ use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::{self, RollbackArgs, RollingArgs};
 use super::schedule::ScheduleArgs;
 use super::uses::{UseEditArgs, Uses};
-use super::{CompatibilityArgs, Progress, WaitArgs, change, converge_all, force_update, overwritten};
+use super::{CompatibilityArgs, Progress, WaitArgs, change, converge_all, force_update, overwritten, ties};
 use crate::commands::output::Output;
 
 /// The arguments that can be combined with `--rollback`.
@@ -105,6 +105,9 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     if code == ExitCode::SUCCESS {
         let current = client.service(id).await?.spec.unwrap_or_default();
         overwritten::check(&written, &current, |spec| edit(spec, &args, &uses))?;
+        if !args.wait.quiet {
+            ties::print(current.name.as_deref().as_slice(), client, output).await;
+        }
     }
     Ok(code)
 }

@@ -103,7 +103,7 @@ async fn conclude(
     output.line("All nodes run the requested build.")?;
 
     if args.finish {
-        super::finish(&cluster.client).await?;
+        super::finish(&cluster.client, output).await?;
         status = cluster.client.status().await?;
     }
     Ok(output.lines(&super::lines(&status.upgrade))?)

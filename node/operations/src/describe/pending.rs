@@ -12,6 +12,7 @@ use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::{ServiceId, Views};
 
 use super::names::node_name;
+use super::ties::Data;
 use super::{attempts, conditions, plugins, waits};
 
 /// Explains the slots of one snapshot of the views, and caches what they have in common.
@@ -40,7 +41,7 @@ impl<'a> PendingReasons<'a> {
         let blocked = match views.assignments.get(&(service.id, slot)) {
             Some(_) => waits::on_node(views, service, slot).map(|reason| (PendingCode::WaitsOnNode, reason)),
             None if is_over => waits_for_volume(views, service, slot),
-            None if has_usable_volume(views, service) => self.obstacles(service),
+            None if has_usable_volume(views, service) && !is_apart(views, service, slot) => self.obstacles(service),
             None => waits_for_volume(views, service, slot).or_else(|| self.obstacles(service)),
         };
         blocked.or_else(|| Some((PendingCode::RestartPolicy, attempts::words(views, service, slot, self.now_ms)?)))
@@ -67,6 +68,10 @@ fn waits_for_volume(views: &Views, service: &Service, slot: u32) -> Option<(Pend
     Some((if is_full { PendingCode::InsufficientResources } else { PendingCode::Volume }, reason))
 }
 
+fn is_apart(views: &Views, service: &Service, slot: u32) -> bool {
+    matches!(views.slot_affinities.get(&(service.id, slot)), Some(VolumeAffinity::Conflict { .. }))
+}
+
 /// Returns `true` if the service's volume is on a node that accepts tasks, so that something else is in the way.
 fn has_usable_volume(views: &Views, service: &Service) -> bool {
     let Some(VolumeAffinity::At { node, .. }) = views.volume_affinities.get(&service.id) else { return false };
@@ -80,7 +85,7 @@ pub fn describe_obstacles(views: &Views, service: &Service, obstacles: &Obstacle
     let mut obstacles = obstacles.clone();
 
     if let Some(VolumeAffinity::At { volume, node }) = views.volume_affinities.get(&service.id) {
-        parts.push(format!("needs volume {volume} on node {}", node_name(views, node)));
+        parts.push(format!("needs {} on node {}", Data::of(views, service, volume), node_name(views, node)));
     }
     obstacles.constraints.retain(|(text, _)| is_written(views, service, text));
     if obstacles != (Obstacles { nodes: obstacles.nodes, ..Obstacles::default() }) || obstacles.nodes == 0 {

@@ -1,4 +1,4 @@
-//! Explains why a slot is waiting: for a volume, or for a reason that its node reports.
+//! Explains why a slot is waiting: for its data, or for a reason that its node reports.
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::container::VolumeName;
@@ -13,7 +13,8 @@ use shoal_cluster::{NodeId, Views};
 use shoal_engine::network::ports::shown;
 
 use super::names::{node_name, service_name};
-use super::{failover, plugins};
+use super::ties::{Data, Tie};
+use super::{failover, homes, plugins};
 
 /// The maximum number of ports, and of services for each port, in one explanation.
 const NAMED_MAX: usize = 4;
@@ -25,7 +26,8 @@ pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
         // A node reports a limited number of slots, but lists the services that wait for a failover separately.
         Some(Wait::Takeover) | None => return failover::waits_at(views, node, &service.id),
         Some(Wait::Occupied | Wait::Job | Wait::RestartPolicy) => return None,
-        Some(Wait::VolumeElsewhere) => "waits for a volume that is on another node",
+        Some(Wait::Home | Wait::SecondWriter) => return Some(homes::describe(views, service, slot)),
+        Some(Wait::VolumeElsewhere) => "waits for data that is on another node",
         Some(Wait::VolumeHeld) => "waits for a volume that is being moved, or whose copy on its node is outdated",
         Some(Wait::NoMajority) => "fenced: this side has no majority of the members",
         Some(Wait::Addresses) => "waits for an address: its node has none left",
@@ -41,7 +43,7 @@ pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
     Some(reason.to_owned())
 }
 
-/// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
+/// Explains why its data keeps a slot from starting. Returns `None` if the slot does not depend on any data.
 pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> {
     if let Some(reason) = plugins::waits_for(views, service) {
         return Some(reason);
@@ -49,7 +51,7 @@ pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> 
 
     let affinity = match views.slot_affinities.get(&(service.id, slot)) {
         Some(VolumeAffinity::Makes(_)) => return None,
-        Some(VolumeAffinity::At { volume, node }) => return waits_for_own(views, service, slot, volume, node),
+        Some(VolumeAffinity::At { .. }) => return waits_for_own(views, service, slot),
         Some(affinity) => affinity,
         None => views.volume_affinities.get(&service.id)?,
     };
@@ -67,32 +69,46 @@ pub fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> 
         }
         VolumeAffinity::At { volume, node } => {
             let state = state_of(views, node).map(|state| format!(", which {state}"));
-            Some(format!("waits for volume {volume} on node {}{}", node_name(views, node), state.unwrap_or_default()))
+            let data = Data::of(views, service, volume);
+            Some(format!("waits for {data} on node {}{}", node_name(views, node), state.unwrap_or_default()))
         }
-        VolumeAffinity::Conflict { one, other } => Some(format!(
-            "its volumes are on two nodes: {} on {}, {} on {}",
-            one.0,
-            node_name(views, &one.1),
-            other.0,
-            node_name(views, &other.1)
-        )),
+        VolumeAffinity::Conflict { one, other } => Some(apart(views, service, [one, other])),
     }
 }
 
-/// Explains why a slot cannot run on the node that holds its own volume, and names the command that frees the slot.
-fn waits_for_own(views: &Views, service: &Service, slot: u32, volume: &VolumeName, node: &NodeId) -> Option<String> {
-    let obstacle = VolumeObstacle::of(&views.inputs, &views.assignments, &(service.id, slot))?;
-    let state = state_of(views, node).or(obstacle.of_node())?;
+/// Describes two claims of a slot that are on different nodes.
+pub fn apart(views: &Views, service: &Service, claims: [&(VolumeName, NodeId); 2]) -> String {
+    let mut places = claims.map(|(name, node)| (Data::of(views, service, name), node_name(views, node)));
+    places.sort();
+    let [(stays, here), (other, there)] = places;
 
-    let advice = if obstacle == VolumeObstacle::NodeDown {
-        let container = &views.effective(service).1.container;
-        let lost = container.volumes_of_slot(slot).filter(|name| views.volumes.contains_key(name));
-        let lost: Vec<String> = lost.map(String::from).collect();
-        format!("if the data is lost, `shoal volume rm --force {}` lets the slot start empty elsewhere", lost.join(" "))
-    } else {
-        format!("`shoal volume move {volume} NODE` moves the slot with its data")
+    let step = match other.volume() {
+        Some(volume) => format!("run `shoal volume move {volume} {here}`"),
+        None => "copy the files to one node, and record that with `shoal volume place --force`".to_owned(),
     };
-    Some(format!("waits for volume {volume} on node {}, which {state}; {advice}", node_name(views, node)))
+    format!("its data is on two nodes: {stays} on {here}, {other} on {there}; {step}")
+}
+
+/// Explains why a slot cannot run on the node that holds its own data, and names what frees the slot.
+fn waits_for_own(views: &Views, service: &Service, slot: u32) -> Option<String> {
+    let obstacle = VolumeObstacle::of(&views.inputs, &views.assignments, &(service.id, slot))?;
+    let tie = Tie::of(views, service, slot)?;
+    let state = state_of(views, &tie.node).or(obstacle.of_node())?;
+    let mut parts = vec![format!("waits for {} on node {}, which {state}", tie.data(), node_name(views, &tie.node))];
+
+    // A named volume cannot be moved from a node that is down.
+    let is_down = obstacle == VolumeObstacle::NodeDown;
+    if !is_down || !tie.is_expected() {
+        parts.push(tie.remedy());
+    }
+    if is_down {
+        let lost: Vec<&str> = tie.names().map(VolumeName::as_str).collect();
+        parts.push(format!(
+            "if the data is lost, `shoal volume rm --force {}` lets the slot start empty elsewhere",
+            lost.join(" ")
+        ));
+    }
+    Some(parts.join("; "))
 }
 
 /// Returns a message suffix that names the host-mode ports and generic resources which limit a service's placement.

@@ -29,7 +29,11 @@ fn diverged_volume(views: &Views, found: &Conflict) -> Option<Problem> {
     let others: BTreeSet<String> = nodes.filter(|node| *node != holder).collect();
     let name = &found.key.name;
 
-    let summary = format!("Volume {name} has conflicting copies on {holder} and {}", Vec::from_iter(others).join(", "));
+    let what = match views.homes.iter().find(|(claim, _)| claim.as_str() == name) {
+        Some((_, (_, home))) => format!("Host path {} of service {}", home.path, home.service),
+        None => format!("Volume {name}"),
+    };
+    let summary = format!("{what} has conflicting copies on {holder} and {}", Vec::from_iter(others).join(", "));
     let cause =
         format!("The nodes could not reach each other. All copies are kept, and tasks use the copy on {holder}.");
     let advice = "Confirm that copy with this command, or add --force and name another node:";

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_api::escape;
 use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::plan::host_paths::PathObstacle;
+use shoal_cluster::plan::placement::{Amounts, NodeInput};
 use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, Views};
 
-use super::host_data::is_ruled_out;
 use super::{CAUSE_BYTES_MAX, backups, causes, struggling};
-use crate::describe::tasks;
+use crate::describe::{homes, tasks};
 
 /// Identifies a problem by its kind and subject.
 pub(super) type ProblemKey = (ProblemKind, String);
@@ -173,17 +174,40 @@ impl Causes<'_> {
                 Some(node) if views.failovers.get(node).is_some_and(|it| it.waiting.contains(&service.id)) => {
                     last_node.or_else(|| self.only_missing())
                 }
+                Some(_) if let Some(wait) = homes::wait(views, service, slot) => match wait.reason {
+                    PathObstacle::Unclaimed(holder) if self.missing.contains_key(&holder) => Some(holder),
+                    _ => None,
+                },
                 // The new node has tried to start the slot, so something else is wrong.
                 Some(_) if tried.contains(&slot) => None,
                 // Fenced tasks and writers to shares wait until the old task must have stopped.
                 Some(_) => last_node,
                 None => {
-                    let mut holders = spec.container.volumes_of_slot(slot).filter_map(|it| views.volumes.get(&it));
-                    holders.find(|holder| self.missing.contains_key(holder)).copied().or(last_node).or(tied_to)
+                    let mut holders = views.claims().of_slot(service, spec, slot).into_iter().map(|(_, node)| node);
+                    holders.find(|holder| self.missing.contains_key(holder)).or(last_node).or(tied_to)
                 }
             };
             found = found.or(Some(node?));
         }
         found
     }
+}
+
+/// Returns `true` if the constraints that the operator has written exclude a node, which may be down.
+fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> bool {
+    let Some(member) = views.member(id) else { return false };
+    let node = NodeInput {
+        id: *id,
+        hostname: member.meta.name.to_string(),
+        manager: views.is_manager(id),
+        os: member.meta.os.clone(),
+        architecture: member.meta.architecture.clone(),
+        labels: views.nodes.get(id).map_or_default(|node| node.spec.labels.clone()),
+        engine_labels: member.meta.labels.clone(),
+        capacity: Amounts::default(),
+        active: true,
+    };
+
+    let spec = views.in_force(service);
+    !spec.placement.constraints.iter().all(|constraint| node.meets(constraint))
 }

@@ -10,8 +10,8 @@ use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 use shoal_mesh::transport::duplicates::DUPLICATE_ADVICE;
 
 use super::{Fix, problem, quoted, upgrade};
-use crate::describe::conditions;
 use crate::describe::upgrade::is_rejected;
+use crate::describe::{conditions, ties};
 
 pub(super) fn all(views: &Views) -> Vec<Problem> {
     let mut problems = Vec::new();
@@ -69,6 +69,10 @@ fn down(views: &Views, member: &Member) -> Problem {
         let advice = format!(
             "{start} on that machine, or restore its backup. Do not remove the node while you need its volumes:"
         );
+        Fix::new(advice, format!("shoal volume ls | grep -w {name}"))
+    } else if ties::written_on(views, &member.id).next().is_some() {
+        let advice =
+            format!("{start} on that machine. Do not remove the node while you need the data in its host paths:");
         Fix::new(advice, format!("shoal volume ls | grep -w {name}"))
     } else {
         let advice = format!("{start} on that machine. If the machine will not return, remove it:");

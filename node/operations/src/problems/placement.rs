@@ -5,17 +5,19 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Service};
+use shoal_cluster::plan::host_paths::PathObstacle;
 use shoal_cluster::plan::placement::Obstacles;
 use shoal_cluster::reports::attempts::Attempts;
 
-use super::{Fix, problem};
+use super::{Fix, problem, quoted};
 use crate::backups::summary as backups;
 use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
 use crate::describe::pending::{self, PendingReasons};
-use crate::describe::tasks;
+use crate::describe::ties::Tie;
+use crate::describe::{homes, tasks};
 
-/// Reports a slot without a node, in the cases in which no task of a service is missing.
+/// Reports a slot without a node or without a home, in the cases in which no task of a service is missing.
 pub(super) fn blocked(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service) -> Option<Problem> {
     let slots = tasks::numbers(views, service);
     let slot = if slots.is_empty() && needs_a_node(views, service) {
@@ -23,7 +25,10 @@ pub(super) fn blocked(views: &Views, reasons: &mut PendingReasons<'_>, service: 
     } else {
         slots.into_iter().find(|slot| {
             let key = (service.id, *slot);
-            views.assignments.get(&key).is_none() && !views.attempts.get(&key).is_some_and(Attempts::is_over)
+            let wait = homes::wait(views, service, *slot);
+            let lacks_home = wait.is_some_and(|wait| !homes::is_brief(views, service, wait, now_ms()));
+            (lacks_home || views.assignments.get(&key).is_none())
+                && !views.attempts.get(&key).is_some_and(Attempts::is_over)
         })?
     };
 
@@ -44,7 +49,7 @@ fn needs_a_node(views: &Views, service: &Service) -> bool {
 
 /// Chooses the command for a slot without a node. It starts with the nodes that come closest to taking the slot.
 pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
-    if let Some(fix) = for_volume(views, service, slot) {
+    if let Some(fix) = for_home(views, service, slot).or_else(|| for_volume(views, service, slot)) {
         return Some(fix);
     }
 
@@ -75,8 +80,35 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
     }
 }
 
+/// Chooses the command for a slot that waits for the home of a host path.
+pub(super) fn for_home(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
+    let wait = homes::wait(views, service, slot)?;
+    Some(match wait.reason {
+        PathObstacle::Unchecked(node) => {
+            let advice = format!("Check on {} that the path's file system responds:", node_name(views, &node));
+            Fix::new(advice, format!("ls {}", quoted(&wait.path)))
+        }
+        PathObstacle::Unclaimed(_) => Fix::new("Start the node that has the data. List the nodes:", "shoal node ls"),
+        PathObstacle::Apart(holder) => {
+            let holder = node_name(views, &holder);
+            match Tie::of(views, service, slot).as_ref().and_then(|tie| tie.data().volume()) {
+                Some(volume) => Fix::new(
+                    "Move the volumes to the node that has the files:",
+                    format!("shoal volume move {volume} {holder}"),
+                ),
+                None => Fix::new(
+                    format!("Copy the files to one node. List them on {holder}:"),
+                    format!("ls {}", quoted(&wait.path)),
+                ),
+            }
+        }
+        PathObstacle::SecondWriter => {
+            Fix::change("Make one of these changes, or run a single replica", Change::scale(&service.spec, 1))
+        }
+    })
+}
+
 fn for_volume(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
-    let (_, task) = views.effective(service);
     for volume in backups::lost_volumes(views, service, slot) {
         if let Some(command) = backups::restore_command(views, &volume, now_ms()) {
             return Some(Fix::new(
@@ -86,13 +118,22 @@ fn for_volume(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
         }
     }
 
-    let holder = task.container.volumes_of_slot(slot).find_map(|volume| views.volumes.get(&volume))?;
+    let tie = Tie::of(views, service, slot)?;
+    let holder = &tie.node;
     let node = node_name(views, holder);
 
     let advice = match views.member(holder) {
         Some(member) if !views.removed.contains_key(holder) && member.state.is_up() => {
-            let advice = "Move the volume with `shoal volume move`, or activate its node:";
+            let advice = if tie.is_movable() {
+                "Move the volume with `shoal volume move`, or activate its node:"
+            } else {
+                "Activate the node that has the data:"
+            };
             return is_inactive(views, holder).then(|| activate(advice, &node));
+        }
+        _ if !tie.is_movable() => {
+            "Bring back the node that has the data, or restore the files on another node and run \
+             `shoal volume place --force`. List its host paths:"
         }
         Some(_) if !views.removed.contains_key(holder) => {
             "Start the node that has the volume, or restore a backup with `shoal volume import`. List its volumes:"

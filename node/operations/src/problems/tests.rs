@@ -10,6 +10,7 @@ use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::contents::{ContentRef, Pin};
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::home::HomeKind;
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
 use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
@@ -21,6 +22,7 @@ use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol,
 use shoal_cluster::intent::model::update::{Rollout, Verdict};
 use shoal_cluster::intent::trust::keyring::Content;
 use shoal_cluster::name::Name;
+use shoal_cluster::plan::host_paths::PathObstacle;
 use shoal_cluster::plan::placement::{Inputs, Job, Placement, ServiceInput};
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::condition::NodeCondition;
@@ -34,6 +36,7 @@ use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
 
 use super::*;
 use crate::describe::evidence;
+use crate::describe::ties::tests::{DB, add_home, add_wait};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -96,6 +99,41 @@ fn down_node_and_missing_tasks_are_reported() {
     let expected =
         ["Node node-c is down", "Service db has 0 of 1 tasks running", "Service web has 2 of 3 tasks running"];
     assert_eq!(summaries, expected);
+}
+
+#[test]
+fn node_with_a_home_explains_the_wait_and_must_not_be_removed() {
+    let mut views = views();
+    add_home(&mut views, DB, "/srv/db", HomeKind::Written, 3);
+
+    let down = effects::group(&views, of_cluster(&views, NOW_MS), NOW_MS).remove(0);
+    assert!(down.advice.contains("Do not remove the node"), "{down:?}");
+    assert!(
+        down.effects.iter().any(|effect| effect.cause.starts_with("db.1: waits for host path /srv/db")),
+        "{down:?}"
+    );
+
+    views.attempts.insert((views.services[DB].id, 1), Attempts { next: Next::Done, ..Attempts::default() });
+    assert_eq!(kinds(&views, "db", NOW_MS), [""; 0]);
+}
+
+#[test]
+fn only_a_lasting_wait_for_a_home_blocks_the_placement() {
+    for (reason, command) in [
+        (PathObstacle::Unclaimed(node(2)), None),
+        (PathObstacle::Unclaimed(node(3)), Some("shoal node ls")),
+        (PathObstacle::SecondWriter, Some("shoal service scale db=1")),
+    ] {
+        let mut views = views();
+        add_wait(&mut views, reason);
+        let found = placement::blocked(&views, &mut PendingReasons::new(&views), &views.services[DB]);
+        assert_eq!(found.map(|problem| problem.command).as_deref(), command, "{reason:?}");
+    }
+}
+
+#[test]
+fn alert_with_a_code_of_an_earlier_release_is_resolved() {
+    assert!(!is_hidden(&views(), &[], "data-left-behind", "db"));
 }
 
 #[test]

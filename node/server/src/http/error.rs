@@ -177,6 +177,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::TooManyServices(_)
             | CommandError::VolumeElsewhere { .. }
             | CommandError::VolumesApart { .. }
+            | CommandError::SecondWriter { .. }
             | CommandError::VolumeInUse { .. }
             | CommandError::ObjectTaken { .. }
             | CommandError::TooManyObjects { .. }

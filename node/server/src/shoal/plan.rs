@@ -17,7 +17,8 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::service_name;
-use shoal_operations::describe::{attempts, conditions, evidence, host_data, pending, ports, waits};
+use shoal_operations::describe::ties::{Data, Tie};
+use shoal_operations::describe::{attempts, conditions, evidence, pending, ports, waits};
 use shoal_sys::readers;
 
 use crate::http::error::{ApiError, abbreviate};
@@ -67,7 +68,7 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     let placement = computed.map_err(|error| ApiError::internal(&error))?;
     let why = placement.why(&id, slot);
 
-    // The slot has no node because it waits for a volume.
+    // The slot has no node because it waits for its data.
     let is_unplaced = matches!(&why, None | Some(Why::Pending(_) | Why::WaitsForVolume(_)));
     if is_unplaced
         && service.spec.has_slot(slot)
@@ -101,7 +102,8 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
     let port = ports::waits_for(&views, service);
 
     let mut explanation = format!("{}{alone}", explain(&views, &(id, slot), &why));
-    let details = [wait, past, error, port].into_iter().flatten();
+    let tie = Tie::of(&views, service, slot).map(|tie| tie.describe(&views, "it"));
+    let details = [wait, past, error, port, tie].into_iter().flatten();
     for detail in details.chain(conditions::blocking(&views, id)) {
         explanation.push_str("; ");
         explanation.push_str(&detail);
@@ -146,7 +148,7 @@ fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
 /// the volume's directory is missing.
 fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     let mut notes = vec![String::new()];
-    for volume in views.effective(service).1.container.volumes_of_slot(slot) {
+    for (volume, _) in views.claims().of_slot(service, views.effective(service).1, slot) {
         let conditions = views.volumes.get(&volume).and_then(|holder| views.conditions.get(holder));
         if conditions.into_iter().flatten().any(|condition| condition.blocks.contains(&service.id)) {
             notes.push(backups::age_of_volume(views, &volume, now_ms()));
@@ -155,22 +157,23 @@ fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     notes.join("; ")
 }
 
-/// Returns a suffix with the data that a slot would leave behind, or the age of the backup of each volume that it
-/// would lose.
+/// Returns a suffix for a slot that would wait for its data: the age of the backup of each volume that it would lose,
+/// and what frees it.
 fn loss_note(views: &Views, moved: &Move, changes: &[Change]) -> String {
     let (id, slot) = moved.slot;
-    let Some(service) = views.service(&id) else { return String::new() };
+    let (None, Some(service)) = (moved.to, views.service(&id)) else { return String::new() };
+    let Some(tie) = Tie::of(views, service, slot) else { return String::new() };
+    let fails = changes.iter().any(|change| matches!(change, Change::Fail(node) if *node == tie.node));
+    let drains = changes.iter().any(|change| matches!(change, Change::Drain(node) if *node == tie.node));
 
     let mut notes = vec![String::new()];
-    if moved.to.is_some() {
-        notes.extend(moved.from.and_then(|from| host_data::left_behind(views, service, slot, &from)));
-    } else {
-        for volume in views.effective(service).1.container.volumes_of_slot(slot) {
-            let holder = views.volumes.get(&volume);
-            if changes.iter().any(|change| matches!(change, Change::Fail(node) if Some(node) == holder)) {
-                notes.push(backups::age_of_volume(views, &volume, now_ms()));
-            }
-        }
+    if fails {
+        let volumes = tie.names().filter(|name| views.volumes.contains_key(*name));
+        notes.extend(volumes.map(|volume| backups::age_of_volume(views, volume, now_ms())));
+    }
+    // A named volume would only wait for another node after a move.
+    if drains || (fails && !tie.is_expected()) {
+        notes.push(tie.remedy());
     }
     notes.join("; ")
 }
@@ -259,17 +262,26 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
     }
 }
 
-/// Explains the placement of a slot, and names the volume for which it waits.
+/// Explains the placement of a slot, and names the data for which it waits.
 fn explain(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
+    let Some(service) = views.service(&slot.0) else { return why.to_string() };
     match (why, views.slot_affinities.get(slot)) {
         (Why::WaitsForVolume(obstacle), Some(VolumeAffinity::At { volume, .. })) => match obstacle.of_node() {
-            Some(state) => format!("waits for volume {volume}, whose node {state}"),
+            Some(state) => {
+                // The advice that follows is about the data that is hardest to move.
+                let tie = Tie::of(views, service, slot.1);
+                let data = tie.map_or_else(|| Data::of(views, service, volume), |tie| tie.data().clone());
+                format!("waits for {data}, whose node {state}")
+            }
             None => why.to_string(),
         },
-        (Why::Pending(obstacles), _) => match views.service(&slot.0) {
-            Some(service) => pending::describe_obstacles(views, service, obstacles),
-            None => why.to_string(),
-        },
+        (Why::WaitsForVolume(_), Some(VolumeAffinity::Conflict { one, other })) => {
+            waits::apart(views, service, [one, other])
+        }
+        (Why::WithVolume, Some(VolumeAffinity::At { volume, .. })) if views.homes.contains_key(volume) => {
+            "its data is on this node".to_owned()
+        }
+        (Why::Pending(obstacles), _) => pending::describe_obstacles(views, service, obstacles),
         _ => why.to_string(),
     }
 }

@@ -22,7 +22,7 @@ use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::monitoring::paths;
 use shoal_operations::cluster::{ClusterAccess, NodeInfo};
 use shoal_operations::describe::upgrade::{is_held_back, runs_recorded_release};
-use shoal_operations::describe::{evidence, tasks};
+use shoal_operations::describe::{evidence, tasks, ties};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
 use tokio::sync::oneshot;
@@ -82,6 +82,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
         tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
         tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
         unchecked: unchecked.map(|service| service.spec.name.to_string()).collect(),
+        ties: ties::notes(&views),
         reserved: Reserved::of(&views.inputs, &views.assignments),
         upgrade: upgrade(&views),
         paths,
@@ -133,6 +134,7 @@ fn upgrade(views: &Views) -> UpgradeStatus {
         held: is_held_back(upgrade),
         behind,
         frozen: frozen.map(|service| service.spec.name.to_string()).collect(),
+        will_wait: ties::after_upgrade(views),
     }
 }
 

@@ -8,6 +8,7 @@ use bollard::models::{
     EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecAvailabilityEnum, NodeSpecRoleEnum,
     NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
 };
+use shoal_api::escape;
 use shoal_api::labels::{self, Place};
 use shoal_api::status::Stored;
 use shoal_api::storage::DrainStatus;
@@ -22,6 +23,7 @@ use shoal_engine::images::copies;
 use shoal_engine::images::retention::Need;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::node_name;
+use shoal_operations::describe::ties::{self, Tie};
 use shoal_operations::describe::{conditions, managers, plugins};
 use shoal_operations::drain;
 
@@ -138,7 +140,8 @@ pub(crate) async fn remove(
     let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
     let may_discard = params.flag("force") && views.is_manager(&id) && views.standing.is_isolated();
     let stored = stored.and(may_discard.then(|| DISCARDED_WARNING.to_owned())).and(https_keys_known(&views, &id));
-    let stored = stored.and(volumes_lost(&views, &id)).and(images_lost(&views, &id, Need::Stored));
+    let stored = stored.and(volumes_lost(&views, &id)).and(homes_lost(&views, &id));
+    let stored = stored.and(images_lost(&views, &id, Need::Stored));
     Ok(Json(stored.and(secrets_known(&views, &id)).and(knew_keys)))
 }
 
@@ -188,7 +191,7 @@ pub(crate) async fn data(
     let id = lookup::node(&views, cluster.about.id, &id)?.id;
 
     let mut warnings = Vec::from_iter(volumes_lost(&views, &id));
-    warnings.extend(host_data_lost(&views, &id));
+    warnings.extend(homes_lost(&views, &id));
     // A node asks about itself before it leaves, which moves its images.
     if id != cluster.about.id {
         warnings.extend(images_lost(&views, &id, Need::Previous));
@@ -199,18 +202,19 @@ pub(crate) async fn data(
     Ok(Json((!warnings.is_empty()).then(|| warnings.join(". Also, "))))
 }
 
-/// Returns a warning that lists the bind mounts in which tasks have kept data on a node.
-fn host_data_lost(views: &Views, node: &NodeId) -> Option<String> {
-    let mut described = Vec::new();
-    for service in views.services.iter() {
-        let tasks = views.tasks_of(&service.id).iter().filter(|task| task.node == *node);
-        let written = tasks.flat_map(|task| views.host_paths_written(service, task.report.slot, node));
-        for path in written.collect::<BTreeSet<_>>() {
-            described.push(format!("{path} ({})", service.spec.name));
-        }
-    }
-    (!described.is_empty())
-        .then(|| format!("the data in these bind mounts stays on that node: {}", described.join(", ")))
+/// Returns a warning that lists the host paths in which services keep data on a node.
+fn homes_lost(views: &Views, node: &NodeId) -> Option<String> {
+    let described: BTreeSet<String> = ties::written_on(views, node)
+        .map(|(_, home)| format!("{} ({})", escape::line(&home.path), home.service))
+        .collect();
+    (!described.is_empty()).then(|| {
+        format!(
+            "the data in these host paths is only on that node, and their services wait for it: {}. After you have \
+             copied the files to another node, `shoal volume place --force` assigns a path to that node, under the \
+             name that `shoal volume ls` shows",
+            Vec::from_iter(described).join(", ")
+        )
+    })
 }
 
 /// Returns a warning that lists the needed images which only this member has.
@@ -239,7 +243,8 @@ fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
     let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
     let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
     let is_there = |service: &&Service| {
-        !service.spec.mode.is_global() && service.spec.volumes().iter().any(|name| volumes.contains(&name.as_str()))
+        let mut ties = service.spec.slot_numbers().filter_map(|slot| Tie::of(views, service, slot));
+        ties.any(|tie| tie.node == *node && tie.names().any(|name| views.volumes.contains_key(name)))
     };
 
     let services: Vec<&str> =

@@ -1,54 +1,30 @@
 //! Warns when two tasks of a service can write to the same data.
 
-use std::path::Path;
+use std::collections::BTreeMap;
 
-use shoal_cluster::intent::model::constraint::Attribute;
-use shoal_cluster::intent::model::service::container::{Mount, MountSource};
-use shoal_cluster::intent::model::service::writers::VOLATILE;
-use shoal_cluster::intent::model::service::{Mode, PARTITION_LABEL, ServiceSpec};
+use shoal_cluster::intent::model::claims::Claims;
+use shoal_cluster::intent::model::home::Homes;
+use shoal_cluster::intent::model::service::mounts::MountClass;
+use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 
-/// Host directories whose data lasts, but belongs to the machine and not to an application.
-const SYSTEM_DIRECTORIES: [&str; 4] = ["/etc", "/tmp", "/var/lib/docker", "/var/log"];
-
-/// A situation in which two tasks write to the same data, with the volume or the host path.
-#[derive(Debug, PartialEq, Eq)]
-enum Overlap {
-    /// Several replicas mount the same volume.
-    Replicas(String),
-    /// An update starts the new task next to the old task.
-    StartFirst(String),
-    /// The host path may be on a shared file system.
-    Bind(String),
-}
-
-/// Returns a warning if a new spec allows two writers. An update gets the warning only if `previous` did not.
+/// Returns a warning if the updates of a new spec have two writers. An update gets it only if `previous` did not.
 pub(crate) fn warning(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Option<String> {
-    let overlap = overlap(spec)?;
-    if previous.and_then(self::overlap).as_ref() == Some(&overlap) {
+    let data = overlap(spec)?;
+    if previous.and_then(overlap).as_ref() == Some(&data) {
         return None;
     }
 
-    let name = &spec.name;
-    let remedy = format!("set the service label {PARTITION_LABEL}=fenced to prevent this, or =available to accept it");
-    Some(match overlap {
-        Overlap::Replicas(volume) => format!(
-            "all replicas of {name} write to volume {volume}: if each replica needs its own data, name the volume \
-             {volume}-{{{{.Task.Slot}}}}"
-        ),
-        Overlap::StartFirst(volume) => format!(
-            "during an update, two tasks of {name} write to volume {volume}: use the update order stop-first if the \
-             application does not support this"
-        ),
-        Overlap::Bind(path) => format!(
-            "if {path} is on a shared file system, two tasks of {name} can write to it when a node is unreachable or \
-             its daemon is killed: {remedy}"
-        ),
-    })
+    Some(format!(
+        "during an update, two tasks of {} write to {data}: use the update order stop-first if the application does \
+         not support this",
+        spec.name
+    ))
 }
 
 /// Returns a warning if an update asks for a lease, but replaces no task. A task gets its lease only when it starts.
 pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec) -> Option<String> {
-    let gains_lease = spec.has_lease(&spec.task) && !previous.has_lease(&previous.task);
+    let claims = Claims { volumes: &BTreeMap::new(), homes: &Homes::default() };
+    let gains_lease = spec.has_lease(&spec.task, claims) && !previous.has_lease(&previous.task, claims);
     let name = &spec.name;
     (gains_lease && spec.task == previous.task && !spec.mode.is_job()).then(|| {
         format!(
@@ -58,54 +34,23 @@ pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec) -> Optio
     })
 }
 
-/// Returns the most likely way in which two tasks of the service write to the same data.
-fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
-    if spec.mode.is_global() {
+/// Names a volume or a host path that has one writer, except while an update starts a task next to the old task.
+fn overlap(spec: &ServiceSpec) -> Option<String> {
+    if spec.mode != Mode::Replicated || spec.stops_first() || spec.allows_many_writers() {
         return None;
     }
 
-    let writable = || spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
-    let is_replicated = spec.mode == Mode::Replicated;
-    let has_replicas = is_replicated && spec.replicas > 1;
-    let volume_name = |mount: &Mount| volume_name(spec, mount);
-    if has_replicas && let Some(volume) = writable().filter_map(volume_name).find(|name| !is_per_slot(name)) {
-        return Some(Overlap::Replicas(volume));
-    }
-    if !spec.stops_first() {
-        return writable().find_map(volume_name).filter(|_| is_replicated).map(Overlap::StartFirst);
-    }
-
-    if spec.labels.contains_key(PARTITION_LABEL) || is_tied_to_one_node(spec) || spec.has_lease(&spec.task) {
-        return None;
-    }
-
-    // A local volume keeps the service on one node. Replicas that bind the same path already expect other writers.
-    let has_local_volume = spec.task.container.volumes_of_slot(1).next().is_some();
-    writable().find_map(data_path).filter(|_| is_replicated && !has_replicas && !has_local_volume).map(Overlap::Bind)
-}
-
-/// Returns the name of a mount's volume, or its template if tasks get different volumes.
-fn volume_name(spec: &ServiceSpec, mount: &Mount) -> Option<String> {
-    let MountSource::Volume { name: Some(name), .. } = &mount.source else { return None };
-    let template = spec.task.container.varying_template(name);
-    Some(template.map_or_else(|| name.to_string(), |template| template.written.clone()))
-}
-
-fn is_per_slot(volume: &str) -> bool {
-    volume.contains(".Task.")
-}
-
-/// Returns the source of a bind mount that may hold application data.
-fn data_path(mount: &Mount) -> Option<String> {
-    let path = mount.written_path()?;
-    let is_system = VOLATILE.iter().chain(&SYSTEM_DIRECTORIES).any(|directory| Path::new(path).starts_with(directory));
-    (!is_system && path != "/").then(|| path.to_owned())
-}
-
-fn is_tied_to_one_node(spec: &ServiceSpec) -> bool {
-    let mut constraints = spec.placement.constraints.iter();
-    constraints
-        .any(|constraint| constraint.equal && matches!(constraint.attribute, Attribute::Id | Attribute::Hostname))
+    let container = &spec.task.container;
+    container.classified().filter(|(mount, _)| mount.keeps_writes()).find_map(|(_, class)| match class {
+        MountClass::HostPath(path) => Some(format!("host path {path}")),
+        MountClass::Volume(name) | MountClass::Share(name) => match container.varying_template(name) {
+            Some(template) => Some(format!("volume {}", template.written)),
+            // Several replicas write to this volume all the time.
+            None if spec.replicas > 1 => None,
+            None => Some(format!("volume {name}")),
+        },
+        MountClass::NotData | MountClass::HostObject | MountClass::HostFiles(_) | MountClass::Anonymous => None,
+    })
 }
 
 #[cfg(test)]
@@ -140,40 +85,38 @@ mod tests {
     }
 
     #[test]
-    fn possible_overlaps_are_found() {
-        let three = || json!({"Mode": {"Replicated": {"Replicas": 3}}});
-        let start_first = json!({"UpdateConfig": {"Order": "start-first"}});
-        let partition = |value: &str| json!({"Labels": {"shoal.partition": value}});
+    fn only_start_first_updates_overlap() {
+        let start_first = || json!({"UpdateConfig": {"Order": "start-first"}});
+        let three = || json!({"UpdateConfig": {"Order": "start-first"}, "Mode": {"Replicated": {"Replicas": 3}}});
+        let many = json!({"UpdateConfig": {"Order": "start-first"}, "Labels": {"shoal.writers": "many"}});
         let mut read_only = share();
         read_only["ReadOnly"] = json!(true);
 
         let cases = [
             (volume("data"), json!({}), None),
-            (volume("data"), three(), Some(Overlap::Replicas("data".into()))),
-            (volume("data-{{.Task.Slot}}"), three(), None),
-            (volume("data"), start_first, Some(Overlap::StartFirst("data".into()))),
-            (share(), json!({}), None),
-            (share(), partition("fenced"), None),
-            (share(), partition("available"), None),
-            (share(), json!({"Mode": {"Global": {}}}), None),
-            (read_only, three(), None),
-            (bind("/mnt/db"), json!({}), Some(Overlap::Bind("/mnt/db".into()))),
-            (bind("/mnt/db"), three(), None),
-            (bind("/var/run/docker.sock"), json!({}), None),
+            (volume("data"), start_first(), Some("volume data")),
+            (volume("data"), many, None),
+            (volume("data-{{.Task.Slot}}"), three(), Some("volume data-{{.Task.Slot}}")),
+            (share(), start_first(), Some("volume data")),
+            (share(), three(), None),
+            (read_only, start_first(), None),
+            (bind("/mnt/db"), json!({}), None),
+            (bind("/mnt/db"), start_first(), Some("host path /mnt/db")),
+            (bind("/var/run/docker.sock"), start_first(), None),
         ];
         for (mount, fields, expected) in cases {
-            assert_eq!(overlap(&service(&mount, fields.clone())), expected, "{mount} {fields}");
+            assert_eq!(overlap(&service(&mount, fields.clone())).as_deref(), expected, "{mount} {fields}");
         }
     }
 
     #[test]
     fn update_warns_only_about_a_new_overlap() {
-        let local = service(&volume("data"), json!({}));
-        let shared = service(&bind("/mnt/db"), json!({}));
+        let stop_first = service(&volume("data"), json!({}));
+        let start_first = service(&volume("data"), json!({"UpdateConfig": {"Order": "start-first"}}));
 
-        assert!(warning(&shared, None).is_some_and(|warning| warning.contains("shoal.partition=fenced")));
-        assert!(warning(&shared, Some(&local)).is_some());
-        assert_eq!(warning(&shared, Some(&shared)), None);
+        assert!(warning(&start_first, None).is_some_and(|warning| warning.contains("stop-first")));
+        assert!(warning(&start_first, Some(&stop_first)).is_some());
+        assert_eq!(warning(&start_first, Some(&start_first)), None);
     }
 
     #[test]

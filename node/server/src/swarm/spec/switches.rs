@@ -6,6 +6,7 @@ use std::collections::HashMap;
 
 use bollard::models::ServiceSpec as DockerSpec;
 use shoal_cluster::intent::model::service::REBALANCE_LABEL;
+use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_cluster::intent::model::switch;
 use shoal_engine::network::labels::{IPV6, PREFER_LOCAL, SESSIONS};
 
@@ -17,6 +18,13 @@ use crate::http::spec_error::AcceptError;
 pub(super) fn normalize(spec: &mut DockerSpec) -> Result<(), AcceptError> {
     for label in [REBALANCE_LABEL, PREFER_LOCAL, SESSIONS, IPV6] {
         rewrite(spec.labels.as_mut(), label, "on", "off")?;
+    }
+
+    if let Some(value) = spec.labels.as_ref().and_then(|labels| labels.get(WRITERS_LABEL))
+        && value != MANY_WRITERS
+    {
+        let reason = format!("{:?}: expected {MANY_WRITERS}, or remove the label for one writer", abbreviate(value));
+        return Err(AcceptError::Invalid { field: WRITERS_LABEL, reason });
     }
 
     let container = spec.task_template.as_mut().and_then(|task| task.container_spec.as_mut());
@@ -63,6 +71,12 @@ mod tests {
             }
             assert_eq!(accepted(NEW_PRIVILEGES, word).unwrap().task.container.new_privileges, stored == "on");
         }
+    }
+
+    #[test]
+    fn writers_label_has_one_value() {
+        assert!(accepted(WRITERS_LABEL, "many").unwrap().allows_many_writers());
+        assert!(accepted(WRITERS_LABEL, "on").unwrap_err().to_string().contains("expected many"));
     }
 
     #[test]
