@@ -3,7 +3,8 @@
 #
 # The tag of an image says how it behaves: 2-crashing exits at once, 2-flaky does so only the first time in each
 # service, and 2-unhealthy never passes its health check, whose start period is an hour.
-# The image `cache` has a VOLUME.
+# The image `queue` has a VOLUME, and writes to it. The service `cache` never touches its volume.
+# Every node has the directory /srv/wiki on its own disk.
 x-placement: &placement
   constraints: ["${CONSTRAINT:-node.platform.os==linux}"]
 
@@ -18,13 +19,23 @@ services:
       update_config: { order: start-first, failure_action: rollback }
       rollback_config: { order: start-first }
   cache:
-    image: cache:${RELEASE}
+    image: app:${RELEASE}
+    volumes: [/data]
     deploy:
       placement: *placement
       update_config: { failure_action: rollback }
   db:
     image: app:${RELEASE}
     volumes: ["db:/shop_db"]
+    deploy:
+      placement: *placement
+  queue:
+    image: queue:${RELEASE}
+    deploy:
+      placement: *placement
+  wiki:
+    image: app:${RELEASE}
+    volumes: ["/srv/wiki:/data"]
     deploy:
       placement: *placement
   writer:

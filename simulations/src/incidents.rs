@@ -4,6 +4,7 @@
 //! The seed chooses the size of the cluster, the machines, the boot order, the kind of storage and the commands. The
 //! model has no exceptions. See `docs/internals/testing.md#incidents`.
 
+mod data;
 mod isolation;
 mod model;
 pub mod removals;
@@ -11,13 +12,12 @@ mod reservations;
 mod site;
 mod updates;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_cluster::Command;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
-use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, Mode, RestartCondition, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
@@ -28,10 +28,13 @@ use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 21] = [
+const INCIDENTS: [(&str, Incident); 24] = [
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
     ("a node becomes active next to anonymous volumes", rebalancing),
+    ("a machine with a host path or an image's volume loses power", data::power_loss),
+    ("one machine has files before the first deployment", data::existing_files),
+    ("a machine with mounts but no data loses power", data::failover),
     ("a stale manager updates a service", stale_update),
     ("two operators update a service at once", two_operators),
     ("a node is drained during a job", drain_during_job),
@@ -164,10 +167,7 @@ fn rebalancing(site: &mut Site) -> Result<(), Harm> {
     let names = ["db1", "db2", "db3", "db4", "db5", "db6"];
     site.set_availability(idle, Availability::Drain)?;
     for name in names {
-        let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
-        let mut db = service(name);
-        db.task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
-        site.command(idle, Command::CreateService(db))?;
+        site.command(idle, Command::CreateService(data::with_anonymous_volume(name)))?;
     }
     site.wait(15)?;
     for name in names {

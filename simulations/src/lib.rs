@@ -10,6 +10,7 @@ mod containers;
 mod daemon;
 mod disk;
 pub mod dissemination;
+mod files;
 pub mod incidents;
 pub mod membership;
 pub mod nat;

@@ -12,15 +12,17 @@ use shoal_cluster::name::Name;
 use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Cluster, NodeId, Now, RestoreError, ServiceId, hash};
+use shoal_cluster::{Cluster, NodeId, Now, RestoreError, hash};
 
 use crate::clock::Clock;
 use crate::containers::Containers;
 use crate::daemon::Daemon;
 use crate::disk::Disk;
+use crate::files::Files;
 use crate::options::{Fault, Options};
 use crate::released;
 use crate::signer::NodeSigner;
+use crate::world::PathChecks;
 
 /// Shorter than the default, so that rebalancing also happens between the faults of a run.
 const REBALANCE_DELAY: Duration = Duration::from_secs(4);
@@ -47,8 +49,8 @@ pub(crate) struct Node {
     read: Option<Cluster>,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
-    /// The services with anonymous volumes, as the daemon has last reported them.
-    pub(crate) anonymous_data: BTreeSet<ServiceId>,
+    pub(crate) files: Files,
+    pub(crate) path_checks: PathChecks,
     pub(crate) clock: Clock,
     /// A scheduled crash: the number of actions until it happens, and whether it is a power loss.
     pub(crate) crash_in: Option<(u64, bool)>,
@@ -151,7 +153,8 @@ impl Node {
             read: None,
             disk,
             containers: Containers::default(),
-            anonymous_data: BTreeSet::new(),
+            files: Files::default(),
+            path_checks: PathChecks::default(),
             clock: Clock::default(),
             crash_in: None,
             run: 0,
@@ -183,7 +186,7 @@ impl Node {
         self.run += 1;
         self.crash_in = None;
         self.timer_us = None;
-        self.anonymous_data.clear();
+        self.path_checks = PathChecks::default();
         self.started_us = at_us;
 
         let signer = match self.meta.role {

@@ -184,7 +184,7 @@ pub struct Options {
     pub outages: bool,
     #[serde(skip)]
     pub features: Features,
-    /// Whether nodes have the daemon's rebalance delay, and report finished tasks and anonymous volumes as it does.
+    /// Whether nodes have the daemon's rebalance delay, and report finished tasks as it does.
     /// Recorded runs depend on the absence of these.
     #[serde(skip)]
     pub like_daemon: bool,

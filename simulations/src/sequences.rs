@@ -1,4 +1,4 @@
-//! The explorer runs every short sequence of [`commands`] and [`events`] on real cores, and applies seven [`rules`].
+//! The explorer runs every short sequence of [`commands`] and [`events`] on real cores, and applies eight [`rules`].
 //!
 //! The search is breadth first, so the first failure of each kind is the shortest. See
 //! `docs/internals/testing.md#sequences`.

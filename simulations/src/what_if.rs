@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::name::Name;
 use shoal_cluster::plan::volumes::{Affinities, VolumeAffinity};
 use shoal_cluster::{Command, ServiceId};
@@ -23,9 +24,11 @@ pub use report::{Dip, Trial, WhatIf};
 pub use selector::NodeSelector;
 
 use crate::options::Options;
-use crate::parallel;
 use crate::world::World;
+use crate::{files, parallel};
 
+/// How long tasks get to write to their anonymous volumes, and their nodes to claim them.
+const WRITE_TIME: Duration = Duration::from_secs(3);
 /// How often the running replicas are counted.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the cluster has to start all services before the fault.
@@ -115,6 +118,10 @@ fn try_one(
         world.run_until(world.at_us + SAMPLE_INTERVAL.as_micros() as u64);
     }
 
+    if specs.iter().any(|spec| anonymous_targets(spec).next().is_some()) {
+        world.run_until(world.at_us + WRITE_TIME.as_micros() as u64);
+    }
+
     match fault {
         Fault::Kill => {
             for node in set {
@@ -153,8 +160,15 @@ fn declare(world: &mut World, specs: &[ServiceSpec], nodes: &Nodes) -> Result<Ve
 
     let mut ids = Vec::new();
     for spec in specs {
-        match world.command(0, Command::CreateService(spec.clone())) {
+        // A user mounts an anonymous volume in order to write to it.
+        let mut writing = spec.clone();
+        for target in anonymous_targets(spec) {
+            files::write_to_volume(&mut writing.task, target);
+        }
+
+        match world.command(0, Command::CreateService(writing)) {
             Some(Ok(shoal_cluster::Receipt::Service { id, .. })) => ids.push(id),
+            Some(Err(error)) => return Err(refused(spec.name.as_str(), &format_args!("{error}"))),
             answer => return Err(refused(spec.name.as_str(), &answer)),
         }
     }
@@ -169,6 +183,11 @@ fn update_node(world: &mut World, node: usize, line: &NodeLine, availability: Av
         Some(Ok(_)) => Ok(()),
         answer => Err(refused(&line.name, &answer)),
     }
+}
+
+fn anonymous_targets(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let anonymous = spec.task.container.classified().filter(|(_, class)| *class == MountClass::Anonymous);
+    anonymous.map(|(mount, _)| mount.target.as_str())
 }
 
 fn refused(name: &str, answer: &dyn Debug) -> WhatIfError {
@@ -248,7 +267,9 @@ impl Side {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use shoal_cluster::intent::model::service::container::Mount;
+    use std::collections::BTreeMap;
+
+    use shoal_cluster::intent::model::service::container::{Mount, MountSource};
     use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 
     use super::*;
@@ -283,6 +304,22 @@ pub(super) mod tests {
         assert_eq!(db.len(), 1, "it ran on one node: {what_if}");
         assert!(db[0].none > Duration::from_secs(1) && db[0].end == 1, "{what_if}");
         assert!(what_if.holds(Duration::from_secs(30)) && !what_if.holds(Duration::from_secs(1)));
+    }
+
+    #[test]
+    fn service_waits_for_its_host_path_or_anonymous_volume() {
+        let anonymous = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+        for source in [MountSource::Bind("/srv/db".to_owned()), anonymous] {
+            let services: Services = toml::from_str("[[service]]\nname = \"db\"").expect("it parses");
+            let mut specs = services.specs().expect("the service is valid");
+            specs[0].task.container.mounts.push(Mount { target: "/data".to_owned(), read_only: false, source });
+
+            let selector = "any:1".parse().expect("the selector is valid");
+            let what_if = what_if(&specs, &nodes(3), Fault::Kill, &selector, 1).expect("the simulation runs");
+            let dips: Vec<&Dip> = what_if.trials.iter().flat_map(|trial| &trial.dips).collect();
+            assert_eq!(dips.len(), 1, "it ran on one node: {what_if}");
+            assert!(dips[0].end == 0 && dips[0].awaited.is_some(), "{what_if}");
+        }
     }
 
     #[test]

@@ -171,6 +171,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         volumes::draw_share(&mut command, roll);
     }
     volumes::allow_moves(&mut command);
+    volumes::allow_writers(&mut command);
     if world.options.schedules {
         schedules::draw(&mut command, roll);
     }

@@ -15,7 +15,7 @@ mod silent_hosts;
 mod tasks;
 mod turns;
 
-pub(crate) use executor::VOLUME_IMAGE;
+pub(crate) use executor::PathChecks;
 pub(crate) use faults::{FUTURE_KIND, kept_out};
 
 use std::cmp::Reverse;
@@ -64,6 +64,8 @@ enum Event {
     Prepared { node: usize, run: u64, ordered_us: u64, order: Box<shoal_cluster::TaskOrder> },
     /// A container has started.
     Started { node: usize, id: TaskId },
+    /// A container writes its first files.
+    Write { node: usize, id: TaskId },
     /// A container has exited, by itself or on request.
     Ended { node: usize, id: TaskId, exit_code: Option<i32>, error: &'static str },
     /// A node that is down starts again.
@@ -351,6 +353,7 @@ impl World {
             Event::HostCheck { node, run } => self.check_hosts(node, run),
             Event::Prepared { node, run, ordered_us, order } => self.prepared(node, run, ordered_us, order),
             Event::Started { node, id } => self.started(node, id),
+            Event::Write { node, id } => self.write_files(node, id),
             Event::Ended { node, id, exit_code, error } => self.ended(node, id, exit_code, error),
             Event::Lease { node, run, paused_until_us } => self.end_leases(node, run, paused_until_us),
             Event::Gone { node, id } => self.report_exit(node, id, Some(143), ""),
@@ -422,7 +425,7 @@ impl World {
         }
 
         self.report_history(node);
-        self.report_anonymous_data(node);
+        self.report_changed_volumes(node);
         if !unreported.is_empty() {
             let ids = unreported.iter().map(|(order, _)| order.id).collect();
             self.input(node, Input::Task(TaskEvent::AlreadyExited(ids)));
@@ -486,6 +489,7 @@ impl Event {
             // A pause also delays the events of the node's containers.
             Self::Prepared { node, .. }
             | Self::Started { node, .. }
+            | Self::Write { node, .. }
             | Self::Ended { node, .. }
             | Self::Gone { node, .. } => Some(*node),
             Self::Lease { .. }

@@ -25,7 +25,7 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
 /// Returns `true` if a node may stop this task because the other side of a partition could replace it.
 pub(super) fn yields_share(core: &Cluster, order: &TaskOrder) -> bool {
     let service = core.intent().service(&order.service);
-    service.is_some_and(|service| service.spec.needs(&order.spec) == Some(Needs::NoRival))
+    service.is_some_and(|service| service.spec.needs(&order.spec, core.intent().claims()) == Some(Needs::NoRival))
         && !core.membership().has_majority()
 }
 

@@ -21,7 +21,7 @@ use super::check_runnable;
 use super::sequences::{KNOWN_FAILURES, read_known, short_searches};
 
 /// The mutations that the explorer must catch, each with the rule that must notice it.
-const BROKEN_RULES: [(Mutation, Rule); 15] = [
+const BROKEN_RULES: [(Mutation, Rule); 17] = [
     (Mutation::WritersOverlap, Rule::OneWriter),
     (Mutation::RemovedWritersIgnored, Rule::OneWriter),
     (Mutation::FenceIgnored, Rule::OneWriter),
@@ -37,6 +37,8 @@ const BROKEN_RULES: [(Mutation, Rule); 15] = [
     (Mutation::DoublePlacement, Rule::EverythingRuns),
     (Mutation::LoneNodeRefuses, Rule::CautionHasReason),
     (Mutation::ForecastOfNothing, Rule::TrueForecast),
+    (Mutation::AnonymousDataMoved, Rule::KeepsData),
+    (Mutation::HomesIgnored, Rule::KeepsData),
 ];
 
 #[derive(Debug, clap::Args)]

@@ -5,17 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::{TaskId, TaskOrder};
 
+use crate::files::{self, SHARED_DIRECTORY};
+
 /// A running container and the number of its machine.
 pub(super) type Process = (usize, TaskOrder);
 
 /// A directory on a disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Directory {
-    Volume {
-        machine: usize,
-        name: String,
-    },
-    Anonymous(TaskId),
+    /// A volume or a host path on one machine.
+    Local { machine: usize, name: String },
     /// A path that all machines mount from one server.
     Shared(String),
 }
@@ -57,7 +56,7 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Takes note of all running containers. Every job and every service with data has one replica.
+    /// Takes note of all running containers. Every job has one replica, and no two tasks may write to one directory.
     pub(super) fn observe(&mut self, processes: Vec<Process>) -> Result<(), Harm> {
         let mut written = BTreeSet::new();
         let mut working = BTreeSet::new();
@@ -119,16 +118,22 @@ impl Model {
     }
 }
 
+/// Returns the directories to which a container writes.
 fn directories((machine, order): &Process) -> impl Iterator<Item = Directory> {
-    order.spec.container.mounts.iter().filter_map(|mount| match &mount.source {
-        MountSource::Volume { name: Some(name), .. } if order.spec.container.volume_options.contains_key(name) => {
+    let local = |name: String| Directory::Local { machine: *machine, name };
+    let container = &order.spec.container;
+
+    let writable = container.mounts.iter().filter(|mount| !mount.read_only);
+    let mounted = writable.filter_map(move |mount| match &mount.source {
+        MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => {
             Some(Directory::Shared(name.to_string()))
         }
-        MountSource::Volume { name: Some(name), .. } => {
-            Some(Directory::Volume { machine: *machine, name: name.to_string() })
+        MountSource::Volume { name: Some(name), .. } => Some(local(name.to_string())),
+        MountSource::Bind(path) | MountSource::BindSlave(path) if path == SHARED_DIRECTORY => {
+            Some(Directory::Shared(path.clone()))
         }
-        MountSource::Volume { name: None, .. } => Some(Directory::Anonymous(order.id)),
-        MountSource::Bind(path) | MountSource::BindSlave(path) => Some(Directory::Shared(path.clone())),
-        MountSource::Tmpfs { .. } => None,
-    })
+        MountSource::Bind(path) | MountSource::BindSlave(path) => Some(local(path.clone())),
+        MountSource::Volume { name: None, .. } | MountSource::Tmpfs { .. } => None,
+    });
+    mounted.chain(files::written_volumes(order).map(move |name| local(name.to_string())))
 }

@@ -88,7 +88,7 @@ fn deploy_again(scenario: &mut Scenario, _: Nodes) {
     let release = scenario.requests().of(Service::Db).current.contents.release;
     scenario.type_line(&format!("RELEASE={release} shoal stack deploy --detach -c shop.yml {STACK}"));
 
-    let paused = [Service::Db, Service::Writer, Service::Uploads, Service::Ledger];
+    let paused = [Service::Db, Service::Queue, Service::Wiki, Service::Writer, Service::Uploads, Service::Ledger];
     scenario.deploy(u64::MAX - u64::from(release.number), &paused, release, false);
 }
 
@@ -251,9 +251,11 @@ fn remove_secret(scenario: &mut Scenario, _: Nodes) {
 }
 
 /// Removes services, and creates them again at once, with a new release and outside the stack.
+///
+/// The queue is not among them, because a new service starts with empty anonymous volumes on purpose.
 fn recreate(scenario: &mut Scenario, _: Nodes) {
     let release = next_release(scenario, None);
-    let services = [Web, Service::Db, Service::Writer];
+    let services = [Web, Service::Db, Service::Wiki, Service::Writer];
     for service in services {
         let name = service.name();
         let image = service.image(release);

@@ -124,8 +124,8 @@ pub(super) struct Model {
     pub(super) downgrades: Vec<(Service, Harm)>,
     /// The slots that an update has stopped and that do not work again yet, each with its machine.
     pub(super) updating: BTreeMap<Slot, usize>,
-    /// The machine with the named volume.
-    pub(super) volume_node: Option<usize>,
+    /// The machine on whose disk each service has its data.
+    pub(super) data_nodes: BTreeMap<Service, usize>,
     pub(super) run: Run,
     pub(super) forecast: Option<Forecast>,
     /// Whether the last step was a rollback, or has led to one.
@@ -151,7 +151,7 @@ impl Model {
             progress: BTreeMap::new(),
             downgrades: Vec::new(),
             updating: BTreeMap::new(),
-            volume_node: None,
+            data_nodes: BTreeMap::new(),
             run: Run::default(),
             forecast: None,
             is_rolling_back: false,
@@ -246,9 +246,10 @@ impl Model {
     }
 
     fn start(&mut self, container: &Container, works: bool) {
+        self.judge(container.service, rules::keeps_data(self, container));
         self.judge(container.service, rules::one_writer(self, container));
-        if container.service == Service::Db {
-            self.volume_node.get_or_insert(container.node);
+        if container.service.has_local_data() {
+            self.data_nodes.entry(container.service).or_insert(container.node);
         }
         if container.must_not_start {
             self.judge_downgrade(container);
@@ -316,7 +317,7 @@ impl Model {
     pub(super) fn judge(&mut self, service: Service, result: Result<(), Harm>) {
         let Err(mut harm) = result else { return };
         // A rollback to the wrong settings stops tasks, starts others or leaves slots empty.
-        if self.is_rolling_back && harm.rule != Rule::OneWriter {
+        if self.is_rolling_back && !matches!(harm.rule, Rule::OneWriter | Rule::KeepsData) {
             harm.rule = Rule::ExactRollback;
         }
         if self.departed.insert(service) {

@@ -1,4 +1,4 @@
-//! The seven rules. They judge the [`Model`], and never ask a core what should run.
+//! The eight rules. They judge the [`Model`], and never ask a core what should run.
 //!
 //! If a rule seems to need an exception, first ask whether the product should change. Otherwise the exception is a
 //! limit of a promise, and belongs in `docs/reference/promises.md`.
@@ -38,6 +38,8 @@ pub enum Rule {
     CautionHasReason,
     /// `shoal plan` names every task that a drain, a shutdown or a failure stops
     TrueForecast,
+    /// A task never runs without data that its slot has written
+    KeepsData,
 }
 
 impl Rule {
@@ -53,9 +55,6 @@ impl Rule {
 /// Rule 1, for a container whose process starts.
 pub(super) fn one_writer(model: &Model, started: &Container) -> Result<(), Harm> {
     let service = started.service;
-    if service == Service::Db && model.volume_node.is_some_and(|node| node != started.node) {
-        return Rule::OneWriter.broken(service.short_name(), format!("{started} starts without its data"));
-    }
     if !service.is_exclusive() || (service == Service::Writer && model.machines.is_confirmation_false) {
         return Ok(());
     }
@@ -147,16 +146,14 @@ fn succeeds(model: &Model, successor: &Container, stopped: &Container) -> bool {
     successor.slot == stopped.slot && is_known_to_clients && !successor.is_rival
 }
 
-/// Returns `true` if a new container duplicates a task that must stay: a task whose machine is silent only for a
-/// moment, or that would leave its data behind.
+/// Returns `true` if a new container duplicates a task that must stay, because its machine is silent only for a moment.
 pub(super) fn is_rival(model: &Model, created: &Container) -> bool {
     let staying = model.machines.side(created.node) - evacuated(model, model.machines.requests(created.node));
     model.working(created.service, staying).any(|other| {
         // A machine that boots cannot tell a short silence from a failure.
         let is_silent = model.machines.is_silent(other.node, model.now_us.saturating_sub(RETURN_US))
             && !model.machines.has_booted_since_silence_of(created.node, other.node);
-        (other.slot, other.contents) == (created.slot, created.contents)
-            && (is_silent || other.service == Service::Cache)
+        (other.slot, other.contents) == (created.slot, created.contents) && is_silent
     })
 }
 
@@ -257,7 +254,9 @@ fn required_tasks(model: &Model, side: Nodes, service: Service) -> usize {
 
     let eligible = match service {
         Service::Agent => return active.len(),
-        Service::Db => active & model.volume_node.into_iter().collect(),
+        Service::Db | Service::Queue | Service::Wiki => {
+            active & model.data_nodes.get(&service).copied().into_iter().collect()
+        }
         Service::Web | Service::Cache if has_majority || has_manager => active,
         Service::Writer | Service::Uploads if has_authority => active & machines.counting(),
         Service::Ledger if has_majority => active,
@@ -393,4 +392,22 @@ pub(super) fn true_forecast(model: &Model, stopped: &Container) -> Result<(), Ha
         return Rule::TrueForecast.broken(stopped.service.short_name(), text);
     }
     Ok(())
+}
+
+/// Rule 8, for a container whose process starts.
+///
+/// The product allows a start without the data in these cases, none of which a sequence contains:
+///
+/// - The operator has used `volume place --force`, `volume rm --force` or `shoal.rebalance=on`.
+/// - The machine loses power or is cut off before its claim has reached another node.
+/// - A service with several replicas has only anonymous volumes.
+/// - The cluster uses format 18, which has claims only for named volumes.
+pub(super) fn keeps_data(model: &Model, started: &Container) -> Result<(), Harm> {
+    match model.data_nodes.get(&started.service) {
+        Some(node) if *node != started.node => {
+            let text = format!("{started} starts without its data, which is on node{node}");
+            Rule::KeepsData.broken(started.service.short_name(), text)
+        }
+        _ => Ok(()),
+    }
 }

@@ -52,7 +52,7 @@ pub(super) struct Scenario {
 }
 
 impl Scenario {
-    /// Creates a quiet cluster that runs the first release. The services with one replica run on the last node.
+    /// Creates a quiet cluster that runs the first release. The services with one writer run on the last node.
     pub(super) fn new(layout: Layout, seed: u64) -> Self {
         let options = Options {
             faults: BTreeSet::new(),
@@ -77,7 +77,7 @@ impl Scenario {
 
         scenario.wait(5 * SECOND_US);
         let (single, spread): (Vec<Service>, Vec<Service>) =
-            Service::SERVERS.iter().partition(|service| service.replicas() == 1 && **service != Service::Agent);
+            Service::SERVERS.iter().partition(|service| service.is_exclusive());
         scenario.create_files();
         scenario.set_availability(others, Availability::Pause);
         scenario.create_in_stack(&single);

@@ -1,20 +1,23 @@
 //! The stack `shop`, which has one service of each kind and runs in every sequence.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
-use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{ImageRef, Mode, PARTITION_LABEL, RestartCondition, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder};
 use shoal_cluster::name::Name;
 
+use crate::files;
 use crate::workload::{Flaw, JOB};
-use crate::world::VOLUME_IMAGE;
 
 pub(super) const STACK: &str = "shop";
+/// The path of the anonymous volumes and of the host path in a container.
+const DATA: &str = "/data";
 /// A constraint that every node meets, and the same constraint with a typing error.
 const CONSTRAINT: &str = "node.platform.os==linux";
 pub(super) const CONSTRAINT_WITH_TYPO: &str = "node.platform.os==linus";
@@ -23,10 +26,14 @@ pub(super) const CONSTRAINT_WITH_TYPO: &str = "node.platform.os==linus";
 pub(super) enum Service {
     /// Three stateless replicas with a secret and a config.
     Web,
-    /// One replica whose image has a `VOLUME`.
+    /// One replica with an anonymous volume that it never touches.
     Cache,
     /// One replica with a named volume.
     Db,
+    /// One replica that writes to a `VOLUME` of its image.
+    Queue,
+    /// One replica that writes to a host path.
+    Wiki,
     /// One replica that writes to a share.
     Writer,
     /// Three replicas that write to one share.
@@ -41,8 +48,17 @@ pub(super) enum Service {
 
 impl Service {
     /// The services whose tasks keep running, and that deployments update.
-    pub(super) const SERVERS: [Self; 7] =
-        [Self::Web, Self::Cache, Self::Db, Self::Writer, Self::Uploads, Self::Ledger, Self::Agent];
+    pub(super) const SERVERS: [Self; 9] = [
+        Self::Web,
+        Self::Cache,
+        Self::Db,
+        Self::Queue,
+        Self::Wiki,
+        Self::Writer,
+        Self::Uploads,
+        Self::Ledger,
+        Self::Agent,
+    ];
 
     pub(super) fn all() -> impl Iterator<Item = Self> {
         Self::SERVERS.into_iter().chain([Self::Report])
@@ -53,6 +69,8 @@ impl Service {
             Self::Web => "shop_web",
             Self::Cache => "shop_cache",
             Self::Db => "shop_db",
+            Self::Queue => "shop_queue",
+            Self::Wiki => "shop_wiki",
             Self::Writer => "shop_writer",
             Self::Uploads => "shop_uploads",
             Self::Ledger => "shop_ledger",
@@ -75,7 +93,9 @@ impl Service {
         match self {
             Self::Web | Self::Cache => FailureAction::Rollback,
             Self::Agent => FailureAction::Continue,
-            Self::Db | Self::Writer | Self::Uploads | Self::Ledger | Self::Report => FailureAction::Pause,
+            Self::Db | Self::Queue | Self::Wiki | Self::Writer | Self::Uploads | Self::Ledger | Self::Report => {
+                FailureAction::Pause
+            }
         }
     }
 
@@ -85,12 +105,17 @@ impl Service {
 
     /// Returns `true` if a task leaves no data that a later task could read.
     pub(super) fn is_stateless(self) -> bool {
-        matches!(self, Self::Web | Self::Agent)
+        matches!(self, Self::Web | Self::Cache | Self::Agent)
+    }
+
+    /// Returns `true` if the task writes to the disk of its machine.
+    pub(super) fn has_local_data(self) -> bool {
+        matches!(self, Self::Db | Self::Queue | Self::Wiki)
     }
 
     /// Returns `true` if two tasks of the service must never run at once.
     pub(super) fn is_exclusive(self) -> bool {
-        matches!(self, Self::Db | Self::Writer | Self::Ledger)
+        self.has_local_data() || matches!(self, Self::Writer | Self::Ledger)
     }
 
     /// Returns `true` if a task that moves to another node keeps running until its successor works.
@@ -105,7 +130,7 @@ impl Service {
 
     pub(super) fn image(self, release: Release) -> String {
         match self {
-            Self::Cache => format!("{VOLUME_IMAGE}:{release}"),
+            Self::Queue => format!("queue:{release}"),
             Self::Report => "report:1".to_owned(),
             _ => format!("app:{release}"),
         }
@@ -131,7 +156,16 @@ impl Service {
 
         let volume = VolumeName::new(self.name()).expect("the name is valid");
         match self {
-            Self::Web | Self::Cache => {}
+            Self::Web => {}
+            Self::Cache => {
+                let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+                spec.task.container.mounts.push(Mount { target: DATA.to_owned(), read_only: false, source });
+            }
+            Self::Queue => files::write_to_volume(&mut spec.task, DATA),
+            Self::Wiki => {
+                let source = MountSource::Bind("/srv/wiki".to_owned());
+                spec.task.container.mounts.push(Mount { target: DATA.to_owned(), read_only: false, source });
+            }
             Self::Db => spec.task.container.mounts.push(Mount::volume(volume)),
             Self::Writer | Self::Uploads | Self::Ledger => {
                 let device = format!(":/{}", self.short_name());

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
+use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_cluster::intent::model::service::{ImageRef, Mode, PlacementSpec, Reserved, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
 
@@ -98,6 +99,8 @@ impl ServiceLine {
         task.container.mounts = self.volumes.iter().cloned().map(Mount::volume).collect();
 
         Ok(ServiceSpec {
+            // A declaration has no labels, and does not say whether the replicas write to their volumes.
+            labels: [(WRITERS_LABEL.to_owned(), MANY_WRITERS.to_owned())].into(),
             mode: if self.global { Mode::Global } else { Mode::Replicated },
             reserved: Reserved {
                 nano_cpus: u64::from(self.reserve_millicpus) * 1_000_000,

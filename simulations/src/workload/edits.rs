@@ -9,7 +9,7 @@ use shoal_cluster::Command;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::name::Name;
 
-use super::{SHARED_OF, track_write, update};
+use super::{SHARED_OF, track_write, update, volumes};
 use crate::checkers::overruled::{self, Value};
 use crate::world::World;
 
@@ -38,7 +38,9 @@ pub(crate) fn edit(world: &mut World, service: u64, node: usize, roll: u64) {
     let write = world.ledger.tried + 1;
     let Some(core) = world.nodes[node].core() else { return };
     let Some(current) = core.intent().service_named(&name).cloned() else { return };
-    let edit = Edit { seen: overruled::shown(core, &key), command: update(core, current, write, roll) };
+    let mut command = update(core, current, write, roll);
+    volumes::allow_writers(&mut command);
+    let edit = Edit { seen: overruled::shown(core, &key), command };
     world.ledger.tried = write;
     world.ledger.edits.insert((node, service), edit);
 }

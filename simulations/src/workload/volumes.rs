@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
+use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL, ServiceSpec};
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 
 use super::{refused, track_write};
+use crate::files::SHARED_DIRECTORY;
 use crate::options::seed_bytes;
 use crate::world::World;
 
@@ -79,8 +82,8 @@ pub(super) fn draw_share(command: &mut Command, roll: u64) {
         _ => return,
     };
 
-    let share =
-        Mount { target: "/share".to_owned(), read_only: false, source: MountSource::Bind("/srv/share".to_owned()) };
+    let source = MountSource::Bind(SHARED_DIRECTORY.to_owned());
+    let share = Mount { target: "/share".to_owned(), read_only: false, source };
     let mounts = &mut spec.task.container.mounts;
     mounts.retain(|mount| *mount != share);
     if random.below(3) > 0 {
@@ -91,8 +94,17 @@ pub(super) fn draw_share(command: &mut Command, roll: u64) {
 /// Lets the services with shared directories be rebalanced unless they are pinned, so that their writers move often.
 pub(super) fn allow_moves(command: &mut Command) {
     let (Command::CreateService(spec) | Command::UpdateService { spec, .. }) = command else { return };
-    if spec.task.external_volume().is_some() || !spec.task.written_host_paths().is_empty() {
+    let has_path = spec.task.container.classified().any(|(_, class)| matches!(class, MountClass::HostPath(_)));
+    if has_path || spec.task.external_volume().is_some() {
         spec.labels.entry(REBALANCE_LABEL.to_owned()).or_insert_with(|| "on".to_owned());
+    }
+}
+
+/// Lets several replicas write to the same named volume.
+pub(super) fn allow_writers(command: &mut Command) {
+    let (Command::CreateService(spec) | Command::UpdateService { spec, .. }) = command else { return };
+    if !spec.volumes_with_second_writer().is_empty() {
+        spec.labels.insert(WRITERS_LABEL.to_owned(), MANY_WRITERS.to_owned());
     }
 }
 

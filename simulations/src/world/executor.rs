@@ -1,14 +1,30 @@
-//! Reports finished tasks and anonymous volumes as the daemon's executor does, in worlds with
-//! [`like_daemon`](crate::options::Options::like_daemon).
+//! Reports host paths and changed anonymous volumes as the daemon's executor does. In worlds with
+//! [`like_daemon`](crate::options::Options::like_daemon), it also reports finished tasks.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use shoal_cluster::plan::host_paths::HomeChoices;
+use shoal_cluster::reports::host_paths::{PathFinding, PathKey, PathState};
 use shoal_cluster::reports::task::{End, TaskState};
-use shoal_cluster::{Input, TaskEvent, TaskOrder, TaskOutcome};
+use shoal_cluster::{Input, TaskEvent, TaskId, TaskOrder, TaskOutcome};
 
-use super::World;
+use super::{Event, World};
 use crate::containers::{Container, Phase};
+use crate::files::{Files, SHARED_DIRECTORY};
 
-/// The repository of the images that declare a `VOLUME`.
-pub(crate) const VOLUME_IMAGE: &str = "cache";
+/// How long a container runs before it writes its first files.
+const WRITE_DELAY: Duration = Duration::from_secs(1);
+/// How often a daemon checks its host paths while the plan stays the same, in microseconds.
+const PATH_CHECK_US: u64 = 1_000_000;
+
+/// The last check of the host paths by one daemon.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PathChecks {
+    plan_digest: [u8; 32],
+    next_us: u64,
+    findings: BTreeMap<PathKey, PathFinding>,
+}
 
 impl World {
     /// Stores the reported outcome of a task with its container, for the next daemon.
@@ -55,18 +71,53 @@ impl World {
         }
     }
 
-    /// Tells a core which services have anonymous volumes on its node, if they have changed since the last report.
-    pub(super) fn report_anonymous_data(&mut self, node: usize) {
-        if !self.options.like_daemon {
+    /// Lets a container that has just started write its files later, if it has any.
+    pub(super) fn queue_write(&mut self, node: usize, order: &TaskOrder) {
+        if !Files::of(order).is_empty() {
+            self.queue_at(WRITE_DELAY, Event::Write { node, id: order.id });
+        }
+    }
+
+    /// Writes the files of a container, unless it has exited. The daemon notices that at once.
+    pub(super) fn write_files(&mut self, node: usize, id: TaskId) {
+        let machine = &mut self.nodes[node];
+        if let Some(container) = machine.containers.find(&id) {
+            machine.files.add(Files::of(&container.order));
+            self.report_changed_volumes(node);
+        }
+    }
+
+    /// Tells a current core which anonymous volumes on its machine have changed.
+    pub(super) fn report_changed_volumes(&mut self, node: usize) {
+        let machine = &self.nodes[node];
+        if machine.core().is_some() && !machine.files.changed_volumes.is_empty() {
+            self.input(node, Input::ChangedVolumes(machine.files.changed_volumes.clone()));
+        }
+    }
+
+    /// Tells a current core what is at the host paths that have no home. In a world without host paths, the core gets
+    /// no input, so that recorded runs stay the same.
+    pub(super) fn check_host_paths(&mut self, node: usize) {
+        let machine = &self.nodes[node];
+        let Some(core) = machine.core() else { return };
+        let plan_digest = core.plan().digest;
+        if plan_digest == machine.path_checks.plan_digest && self.at_us < machine.path_checks.next_us {
             return;
         }
 
-        let machine = &mut self.nodes[node];
-        let with_volume = machine.containers.running().filter(|it| it.spec.image.reference.starts_with(VOLUME_IMAGE));
-        let services = with_volume.map(|order| order.service).collect();
-        if services != machine.anonymous_data {
-            machine.anonymous_data.clone_from(&services);
-            self.input(node, Input::AnonymousData(services));
+        let mut findings = BTreeMap::new();
+        for (key, check) in HomeChoices::of(core.state()).checks {
+            let is_shared = self.options.shares && check.path == SHARED_DIRECTORY;
+            let state = if is_shared { PathState::Shared } else { machine.files.state(&check.path) };
+            findings.insert(key, PathFinding { state, file_system: None });
+        }
+
+        let checks = &mut self.nodes[node].path_checks;
+        checks.plan_digest = plan_digest;
+        checks.next_us = self.at_us + PATH_CHECK_US;
+        if findings != checks.findings {
+            checks.findings.clone_from(&findings);
+            self.input(node, Input::HostPaths(findings));
         }
     }
 }

@@ -161,7 +161,7 @@ impl World {
             self.ledger.violations.push(format!("fenced: {what}"));
         }
 
-        self.report_anonymous_data(node);
+        self.queue_write(node, &order);
         let event = if image == Some(Flaw::Health) { TaskEvent::Starting(id) } else { TaskEvent::Running(id) };
         self.input(node, Input::Task(event));
     }
@@ -221,7 +221,6 @@ impl World {
                 self.report_exit(node, id, exit_code, error);
             }
             self.record_outcome(node, container.order);
-            self.report_anonymous_data(node);
         }
     }
 

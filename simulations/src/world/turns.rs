@@ -102,6 +102,7 @@ impl World {
         self.update_certificate(node);
         self.compact(node);
         self.queue_timer(node);
+        self.check_host_paths(node);
     }
 
     /// Records the verdicts that a node makes durable, if a rollout is watched.

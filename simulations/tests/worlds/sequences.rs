@@ -46,6 +46,18 @@ fn replay_prints_the_commands_and_repeats_exactly() {
     assert_eq!(transcript, replay());
 }
 
+#[test]
+fn services_with_local_data_return_with_their_machine() {
+    let replay = sequences::replay(&sequence("three-managers power-cut:2 boot:2"), 1, true).expect("all steps apply");
+    let transcript = replay.transcript;
+    assert!(replay.failures.is_empty(), "{transcript:#?}");
+
+    for service in ["shop_db", "shop_queue", "shop_wiki"] {
+        let starts: Vec<_> = transcript.iter().filter(|it| it.contains(service) && it.ends_with("works")).collect();
+        assert!(!starts.is_empty() && starts.iter().all(|line| line.contains("on node2")), "{transcript:#?}");
+    }
+}
+
 /// These sequences are longer than those of the search in CI.
 #[test]
 fn fixed_sequences_break_no_rule() {
