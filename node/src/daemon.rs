@@ -291,7 +291,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             // Disconnect first, so that the other members only hear from the original node.
             node.transport.end();
             node.handle.https.stop().await;
-            executor::stop_all(&node.executor, false).await;
+            executor::stop_all(&node.executor).await;
             let members = node.handle.cluster.views.borrow().members.iter().map(|member| member.meta.gossip).collect();
             RunsElsewhere::save(directory.path(), address, members).into()
         }

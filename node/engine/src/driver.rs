@@ -23,16 +23,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::knowledge::ClockCheck;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::containers::ContainerRequest;
+use shoal_cluster::reports::host_paths::{PathFinding, PathKey};
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::plugins::PluginStates;
 use shoal_cluster::reports::symptoms::Symptoms;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
-    Action, Cluster, CommandError, Input, Instant, NodeId, Now, Receipt, ServiceId, TaskCommand, TaskEvent, TaskId,
-    Views,
+    Action, Cluster, CommandError, Input, Instant, NodeId, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
 };
 use shoal_mesh::transport::{Transport, TransportEvent};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -113,8 +114,10 @@ pub struct Inputs {
     pub symptoms: watch::Receiver<Symptoms>,
     /// The ports on which the tasks of this node listen.
     pub listening: watch::Receiver<BTreeMap<TaskId, Listeners>>,
-    /// The running tasks that have anonymous volumes, and their services.
-    pub anonymous_data: watch::Receiver<BTreeMap<TaskId, ServiceId>>,
+    /// The anonymous volumes of slots that differ from their image.
+    pub changed_volumes: watch::Receiver<BTreeSet<VolumeName>>,
+    /// The findings at the host paths that have no home yet.
+    pub host_paths: watch::Receiver<BTreeMap<PathKey, PathFinding>>,
     /// The global addresses of the host.
     pub host_addresses: watch::Receiver<Vec<IpAddr>>,
     /// Whether this node's network link is down.
@@ -209,7 +212,7 @@ impl Driver {
         // The core has not seen the initial values of these channels yet.
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
-        inputs.anonymous_data.mark_changed();
+        inputs.changed_volumes.mark_changed();
         self.report_host_addresses(&mut inputs.host_addresses);
         self.report_plugins(&mut inputs.plugins);
         // No task may start before the core knows the addresses of adopted containers.
@@ -234,11 +237,11 @@ impl Driver {
                     self.drain_events(&mut inputs.transport);
                 }
                 Some(event) = inputs.tasks.recv() => {
-                    self.handle_task_event(event, &mut inputs.listening);
+                    self.handle_task_event(event, &mut inputs);
                     // Events arrive in bursts when many tasks start at once.
                     for _ in 1..INPUTS_PER_TURN {
                         let Ok(event) = inputs.tasks.try_recv() else { break };
-                        self.handle_task_event(event, &mut inputs.listening);
+                        self.handle_task_event(event, &mut inputs);
                     }
                 }
                 Ok(()) = inputs.images.changed() => {
@@ -271,9 +274,12 @@ impl Driver {
                     let is_down = *inputs.link_down.borrow_and_update();
                     self.core.handle(self.clock.now(), Input::LinkDown(is_down));
                 }
-                Ok(()) = inputs.anonymous_data.changed() => {
-                    let services = inputs.anonymous_data.borrow_and_update().values().copied().collect();
-                    self.core.handle(self.clock.now(), Input::AnonymousData(services));
+                Ok(()) = inputs.changed_volumes.changed() => {
+                    self.report_changed_volumes(&mut inputs.changed_volumes);
+                }
+                Ok(()) = inputs.host_paths.changed() => {
+                    let findings = inputs.host_paths.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::HostPaths(findings));
                 }
                 Ok(()) = inputs.plugins.changed() => {
                     self.report_plugins(&mut inputs.plugins);
@@ -305,13 +311,21 @@ impl Driver {
         }
     }
 
-    /// Handles a task event after any pending change of listeners, so that other nodes learn the listeners of a task
-    /// before they learn that it runs.
-    fn handle_task_event(&mut self, event: TaskEvent, listening: &mut watch::Receiver<BTreeMap<TaskId, Listeners>>) {
-        if listening.has_changed().unwrap_or(false) {
-            self.report_listening(listening);
+    /// Handles a task event after the inputs that the executor has changed before it. Other nodes must learn the
+    /// listeners of a task before they learn that it runs, and that it has written data before they can replace it.
+    fn handle_task_event(&mut self, event: TaskEvent, inputs: &mut Inputs) {
+        if inputs.listening.has_changed().unwrap_or(false) {
+            self.report_listening(&mut inputs.listening);
+        }
+        if inputs.changed_volumes.has_changed().unwrap_or(false) {
+            self.report_changed_volumes(&mut inputs.changed_volumes);
         }
         self.core.handle(self.clock.now(), Input::Task(event));
+    }
+
+    fn report_changed_volumes(&mut self, names: &mut watch::Receiver<BTreeSet<VolumeName>>) {
+        let names = names.borrow_and_update().clone();
+        self.core.handle(self.clock.now(), Input::ChangedVolumes(names));
     }
 
     fn report_listening(&mut self, listening: &mut watch::Receiver<BTreeMap<TaskId, Listeners>>) {

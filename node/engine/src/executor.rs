@@ -2,6 +2,7 @@
 //!
 //! Each task has one supervisor for its whole life. Commands are idempotent.
 
+mod anonymous;
 pub(crate) mod debug;
 pub mod drain;
 pub mod early_stop;
@@ -9,6 +10,7 @@ mod end;
 mod files;
 pub mod health;
 mod history;
+pub mod homes;
 mod labels;
 pub mod lifecycle;
 mod listening;
@@ -36,11 +38,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
+use parking_lot::Mutex;
 use shoal_cluster::limits::TASKS_PER_NODE_MAX;
+use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::signer::Signer;
-use shoal_cluster::{NodeId, ServiceId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
+use shoal_cluster::{NodeId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerState, ContainerStatus, FailureKind, Runtime, RuntimeError, StartError};
 use shoal_dns::DnsServer;
 use shoal_overlay::Overlay;
@@ -126,9 +130,9 @@ pub struct Executor {
     events: mpsc::UnboundedSender<TaskEvent>,
     pub(crate) lifecycle: Lifecycle,
     listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
-    /// The running tasks that have anonymous volumes, and their services.
-    anonymous_data: watch::Sender<BTreeMap<TaskId, ServiceId>>,
     symptoms: TaskSymptoms,
+    /// The tasks that wait for the disk of a host path.
+    missing_disks: Mutex<BTreeMap<TaskId, NodeCondition>>,
     /// The parent cgroup of this node's tasks.
     cgroup_parent: String,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
@@ -162,8 +166,8 @@ impl Executor {
             events: parts.events,
             lifecycle: parts.lifecycle,
             listening: parts.listening,
-            anonymous_data: watch::Sender::default(),
             symptoms: TaskSymptoms::default(),
+            missing_disks: Mutex::default(),
             cgroup_parent: format!("shoal/{}", parts.node),
             stopping: CancellationToken::new(),
             recovered: CancellationToken::new(),
@@ -172,9 +176,9 @@ impl Executor {
         })
     }
 
-    /// Follows the running tasks that have anonymous volumes, and their services.
-    pub fn watch_anonymous_data(&self) -> watch::Receiver<BTreeMap<TaskId, ServiceId>> {
-        self.anonymous_data.subscribe()
+    /// Returns a condition for each disk that is not mounted, and for which a task waits.
+    pub(crate) fn missing_disks(&self) -> Vec<NodeCondition> {
+        self.missing_disks.lock().values().cloned().collect()
     }
 
     pub fn symptoms(&self) -> TaskSymptoms {
@@ -200,9 +204,6 @@ impl Executor {
 
     /// Sends an event to the core. During shutdown the core may already be gone, and the event is dropped.
     fn emit(&self, event: TaskEvent) {
-        if let TaskEvent::Ended { id, .. } = &event {
-            self.anonymous_data.send_if_modified(|tasks| tasks.remove(id).is_some());
-        }
         let _ = self.events.send(event);
     }
 
@@ -317,6 +318,9 @@ fn stop_after(
 /// Running containers are adopted, exits that were not reported yet are reported, and other finished tasks return
 /// to the history of their slots. Containers that never started are removed.
 async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken> {
+    // This comes first, because removing a task of an earlier release also removes its anonymous volumes.
+    anonymous::recover(executor).await;
+
     let mut already_stopping = BTreeSet::new();
     let mut orders = Vec::new();
     let mut finished = Vec::new();
@@ -376,7 +380,6 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     for (order, pid) in &orders {
         let Some(pid) = *pid else { continue };
         tracing::info!(task = %order.id, service = %order.service_name, slot = order.slot, "adopted a running task");
-        volumes::report_anonymous(executor, order);
         if let Err(error) = attach(executor, order, pid).await {
             tracing::warn!(task = %order.id, error = chain(&error), "cannot repair the network link of a task");
         }
@@ -446,7 +449,6 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
     match started {
         Ok(()) => {
             debug!("started the container");
-            volumes::report_anonymous(&executor, &order);
             forward_log(&executor, &order);
             let observer = Observer::start(&executor, &order).await;
             if order.spec.health.is_none() {
@@ -470,6 +472,9 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
             };
             let _ = retry("stop", &key, &executor.stopping, kill).await;
             plugins::unmount(&executor, order.id).await;
+            if !is_alive() {
+                anonymous::close(&executor, &order).await;
+            }
 
             logs::archive_exit(&executor, &order, stop.is_cancelled(), End::NeverStarted, exit_code, &error).await;
 
@@ -498,16 +503,19 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
 
     debug!(image = wanted.reference, digest = %image.digest, "the image is ready");
     executor.emit(TaskEvent::Starting(order.id));
+    let unexpanded = order.spec.container.clone();
     expand_templates(executor, order).map_err(|error| (None, error))?;
+    homes::wait_for_mounts(executor, order, &unexpanded).await.map_err(|error| (None, error))?;
     let settings = spec::resolve(executor, order, &image, &layers).map_err(|error| (None, error))?;
     register_dns_clients(executor, order);
     let dns = executor.views.borrow().routes.own.node();
 
-    volumes::create(executor, order).await.map_err(|error| (None, error))?;
+    let of_slot = anonymous::mounts(&executor.views.borrow(), order);
+    volumes::create(executor, order, &of_slot).await.map_err(|error| (None, error))?;
     // The files must stay mounted until the container has bind-mounted them.
     let _files = TaskFiles::create(executor, order).await.map_err(|error| (None, error))?;
 
-    let mut spec = spec::container(executor, order, &settings, layers, dns).map_err(|error| (None, error))?;
+    let mut spec = spec::container(executor, order, &settings, layers, dns, &of_slot).map_err(|error| (None, error))?;
     plugins::mount(executor, order, &mut spec).await.map_err(|error| (None, error))?;
     executor.cdi.inject(&settings.host, &mut spec).await.map_err(|error| (None, error))?;
     let label = serde_json::to_string(order).map_err(|error| without_code(&error))?;
@@ -519,6 +527,8 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
     executor.lifecycle.record(order.id, Step::Created);
+    // The runtime has filled the new volumes, and the task's command has not run yet.
+    anonymous::seal(executor, &of_slot).await.map_err(|error| (None, error))?;
     debug!(pid = created.pid, addresses = ?order.addresses, "created the container; connecting its network");
     attach(executor, order, created.pid).await.map_err(|error| without_code(&error))?;
     wait_for_rules(executor, order).await;
@@ -598,7 +608,7 @@ fn platform_hint(error: &StartError, image: &ImageConfiguration) -> String {
     }
 }
 
-/// Removes a task's link, container, files and anonymous volumes. A running container is killed first.
+/// Removes a task's link, container, files and own volumes. A running container is killed first.
 async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
     let key = id.to_string();
     if let Err(error) = executor.overlay.detach(&key).await {
@@ -623,20 +633,13 @@ async fn remove_anonymous_volumes(executor: &Executor, id: TaskId) {
 }
 
 /// Stops and removes all tasks of this node concurrently, including tasks that are still starting.
-///
-/// A node that `will_return` keeps the finished tasks that have left data on it.
-pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
+pub async fn stop_all(executor: &Arc<Executor>) {
     executor.stopping.cancel();
     executor.supervisors.close();
     executor.supervisors.wait().await;
 
     // The containers are listed only now, because a supervisor can create a container until it ends.
-    let mut containers = executor.runtime.list();
-    if will_return {
-        containers.retain(|container| !has_left_data(executor, container));
-    }
-
-    let removing = containers.into_iter().map(|container| {
+    let removing = executor.runtime.list().into_iter().map(|container| {
         let executor = Arc::clone(executor);
         async move {
             executor.forwarders.flush(&container.id).await;
@@ -652,45 +655,9 @@ pub async fn stop_all(executor: &Arc<Executor>, will_return: bool) {
     futures::future::join_all(removing).await;
 }
 
-/// Returns `true` if a finished task has written to a host path, and its slot may continue on another node. The task
-/// must stay in this node's history, or nothing would show that its successor runs without that data.
-fn has_left_data(executor: &Executor, container: &ContainerStatus) -> bool {
-    let Some(order) = order_of(container) else { return false };
-    let stays = stays_on(&executor.views.borrow(), executor.node, order.service, order.slot);
-    container.exit_acknowledged && !stays && !order.spec.written_host_paths().is_empty()
-}
-
-/// Returns `true` if a slot is assigned to a node, or cannot move because its service is global.
-///
-/// A slot without an assignment may start on any node later. If the slot or its service has been removed instead, the
-/// next daemon's agent removes the task, as it does with the rest of the slot's history.
-fn stays_on(views: &Views, node: NodeId, service: ServiceId, slot: u32) -> bool {
-    let is_global = views.service(&service).is_some_and(|service| service.spec.mode.is_global());
-    is_global || views.assignments.get(&(service, slot)) == Some(&node)
-}
-
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::intent::model::service::Mode;
-    use shoal_cluster::plan::placement::{Inputs, Placement, ServiceInput};
-
     use super::*;
-    use crate::testing::cluster::{node, node_input, views};
-
-    #[test]
-    fn slot_without_an_assignment_may_leave_its_data() {
-        let mut views = views();
-        let db = views.services[0].id;
-        assert!(!stays_on(&views, node(1), db, 1));
-
-        let inputs = Inputs::new(vec![ServiceInput::plain(db, 1)], vec![node_input(1, "node-a")]);
-        views.assignments = Placement::of(inputs).assignments();
-        assert!(stays_on(&views, node(1), db, 1));
-        assert!(!stays_on(&views, node(2), db, 1));
-
-        views.services[0].spec.mode = Mode::Global;
-        assert!(stays_on(&views, node(2), db, 2));
-    }
 
     #[test]
     fn exec_failure_hints_at_wrong_platform() {

@@ -1,11 +1,13 @@
 //! Manages this node's volumes: directories that outlive the tasks and containers that mount them.
 //!
-//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. The anonymous volumes
-//! of a task are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot.
+//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. So does the
+//! [anonymous volume of a slot](anonymous). The volumes that end with their task, such as those of jobs, are stored in
+//! `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot.
 //! The anonymous volumes of a standalone container are named volumes with a random name.
 //!
 //! The placement of volumes on nodes is part of the intent and is not handled here. Synchronous calls block.
 
+pub mod anonymous;
 pub mod archive_end;
 pub mod copies;
 pub mod driver;
@@ -47,7 +49,7 @@ const METADATA: &str = "volume.json";
 const METADATA_DRAFT: &str = "volume.new";
 /// The prefix of directories that are being deleted.
 const DISCARDED: &str = ".removed-";
-/// The directory of anonymous volumes.
+/// The directory of the volumes that end with their task.
 const ANONYMOUS: &str = ".tasks";
 /// The directory in which imported archives are unpacked and snapshots are kept.
 const INCOMING: &str = ".incoming";
@@ -66,6 +68,7 @@ pub struct Volumes {
     changes: Mutex<()>,
     /// Notified when the directory of a cluster's volume is created or found to be missing.
     review_due: tokio::sync::Notify,
+    pub anonymous: anonymous::SlotVolumes,
     pub gates: gates::Gates,
     /// A restore closes these gates, and a backup enters them to complete itself and to remove older backups.
     pub backup_gates: gates::Gates,
@@ -179,6 +182,7 @@ impl Volumes {
             plugins,
             changes: Mutex::default(),
             review_due: tokio::sync::Notify::new(),
+            anonymous: anonymous::SlotVolumes::default(),
             gates: gates::Gates::default(),
             backup_gates: gates::Gates::default(),
             references: references::References::default(),
@@ -200,6 +204,11 @@ impl Volumes {
 
     /// Returns the name of the volume whose contents are at `data`, or `None` if the path is not a named volume.
     pub fn name_at(data: &Path) -> Option<VolumeName> {
+        // A task of release 0.5.0 or older has a link there if its directory has become the volume of its slot.
+        let is_of_task = data.ancestors().nth(2).is_some_and(|directory| directory.ends_with(ANONYMOUS));
+        let link = if is_of_task { fs::read_link(data).ok() } else { None };
+        let data = link.as_deref().unwrap_or(data);
+
         let top = data.parent().filter(|_| data.ends_with(DATA))?;
         VolumeName::new(top.file_name()?.to_str()?).ok()
     }
@@ -267,9 +276,10 @@ impl Volumes {
         self.change_about(name, |about| change(&mut about.backups))
     }
 
-    /// Returns all named volumes of this node, sorted by name.
+    /// Returns all named volumes of this node, sorted by name. The unchanged volumes of slots are left out.
     pub fn list(&self) -> Vec<Volume> {
-        let mut volumes: Vec<Volume> = self.names().filter_map(|name| self.find(&name)).collect();
+        let names = self.names().filter(|name| !self.anonymous.is_unchanged(name));
+        let mut volumes: Vec<Volume> = names.filter_map(|name| self.find(&name)).collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         volumes
     }
@@ -280,6 +290,7 @@ impl Volumes {
         let changing = self.changes.lock();
         self.references.check_unused(name)?;
         let discarded = discard(&self.directory.join(name.as_str())).map_err(failed)?;
+        self.refresh_changed(name);
 
         // Deleting a large volume must not delay the creation of containers.
         drop(changing);
@@ -315,6 +326,7 @@ impl Volumes {
     /// Fails if a standalone container has mounted the volume.
     pub fn exchange(&self, name: &VolumeName, incoming: &Path) -> Result<(), VolumeError> {
         let Volume { data, about, .. } = self.ensure(name, &BTreeMap::new())?;
+        self.record_import(name)?;
 
         // The marks go first, so that no crash leaves them with contents that do not descend from their backups.
         self.change_marks(name, |marks| *marks = Some(Marks::new()))?;
@@ -329,7 +341,9 @@ impl Volumes {
             swapped?;
             Ok(syncfs(fs::File::open(&data)?)?)
         };
-        exchanged().map_err(|source| VolumeError::Io { doing: "fill", name: name.to_string(), source })
+        exchanged().map_err(|source| VolumeError::Io { doing: "fill", name: name.to_string(), source })?;
+        self.refresh_changed(name);
+        Ok(())
     }
 
     /// Creates the anonymous volume for the task's mount with the index `number`.

@@ -32,7 +32,7 @@ pub(super) async fn shut_down(node: &ApiState, executor: &Arc<Executor>) {
     let for_tasks = hand_over_limit(&node.cluster) + 2 * executor.longest_grace();
     systemd::stopping(for_tasks.max(node.standalone.longest_grace()) + CLEANUP_MAX);
 
-    tokio::join!(stop_tasks(node, executor, true), node.standalone.shut_down());
+    tokio::join!(stop_tasks(node, executor), node.standalone.shut_down());
     say_goodbye(&node.cluster, Command::Leave).await;
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn shut_down_containers(standalone: &Standalone) {
 
 /// Stops a member's tasks, hands over its images, and leaves the cluster permanently.
 pub(super) async fn retire(node: &ApiState, executor: &Arc<Executor>) {
-    stop_tasks(node, executor, false).await;
+    stop_tasks(node, executor).await;
     tokio::select! {
         () = hand_over_images(&node.cluster) => {}
         () = stop_signal() => {}
@@ -73,7 +73,7 @@ async fn hand_over_images(node: &ClusterAccess) {
 }
 
 /// Moves this node's tasks to other nodes, and stops the remaining tasks.
-async fn stop_tasks(node: &ApiState, executor: &Arc<Executor>, will_return: bool) {
+async fn stop_tasks(node: &ApiState, executor: &Arc<Executor>) {
     let mut views = node.cluster.views.clone();
     let own = node.cluster.about.id;
 
@@ -97,7 +97,7 @@ async fn stop_tasks(node: &ApiState, executor: &Arc<Executor>, will_return: bool
     if has_tasks {
         tokio::time::sleep(ANNOUNCE_DELAY).await;
     }
-    executor::stop_all(executor, will_return).await;
+    executor::stop_all(executor).await;
 
     // If a node leaves with an unfinished task, a successor that shares its data waits for another grace period.
     if has_tasks {

@@ -61,6 +61,7 @@ pub fn watch(
     let volumes = Arc::clone(&executor.volumes);
     let runtime = executor.runtime.clone();
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, runtime, volumes, obstacles };
+    let executor = Arc::clone(executor);
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.
     supervisor::spawn_thread("conditions", move || {
@@ -78,6 +79,7 @@ pub fn watch(
             }
 
             conditions.extend(watcher.missing_volumes(&views));
+            conditions.extend(executor.missing_disks());
             let clock_skew = clock::skew_warning(views.knowledge.clock_check);
             for text in watcher.warnings(&views).into_iter().chain(clock_skew) {
                 conditions.push(NodeCondition { text, blocks: BTreeSet::new() });

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::lifecycle::Step;
 use super::listening::Observer;
-use super::{Executor, files, forget_dns_clients, health, history, logs, plugins, retry, spec};
+use super::{Executor, anonymous, files, forget_dns_clients, health, history, logs, plugins, retry, spec};
 
 /// How long a stop waits until it has been recorded. A stalled disk must not keep a writer running.
 const RECORD_MAX: Duration = Duration::from_secs(1);
@@ -68,6 +68,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
             end().await
         }
         never = files::reload(executor, order) => match never {},
+        never = anonymous::watch(executor, order.id) => match never {},
         never = observer.watch() => match never {},
         () = health::watch(executor, order, on_healthy) => {
             unhealthy = true;
@@ -95,6 +96,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     forget_dns_clients(executor, order);
     files::release(executor, &order.id);
     plugins::unmount(executor, order.id).await;
+    anonymous::close(executor, order).await;
 
     let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && disconnected.is_none() && is_complete(order, exit));
     let known_exit = exit.as_ref().ok().filter(|exit| is_exit_known(exit));

@@ -22,6 +22,7 @@ use crate::container::config::default_hostname;
 use crate::container::signal::signal_or_default;
 use crate::container::spec::Defaults;
 use crate::container::{Settings, docker_paths, non_empty, resolver};
+use crate::volumes::anonymous::recovery::SlotMount;
 
 /// The default options in `resolv.conf`. With `ndots:1`, names without a dot are tried in the search domains first.
 const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
@@ -113,6 +114,7 @@ pub(super) fn container(
     settings: &Settings,
     layers: Vec<PathBuf>,
     dns: Addresses,
+    of_slot: &[SlotMount],
 ) -> Result<ContainerSpec, String> {
     let task = &order.spec;
     let has_default_profile = task.container.apparmor == Some(AppArmor::Default);
@@ -148,7 +150,10 @@ pub(super) fn container(
 
     options::apply(task, &mut spec, &TaskFiles::directory(executor, order), |number, name| match name {
         Some(name) => executor.volumes.path(name),
-        None => executor.volumes.path_of_task(&order.id, number),
+        None => match of_slot.iter().find(|mount| mount.number == number) {
+            Some(mount) => executor.volumes.path(mount.name.as_str()),
+            None => executor.volumes.path_of_task(&order.id, number),
+        },
     })?;
     socket::mount_read_only(order, &mut spec, &executor.socket);
     docker_paths::substitute(&mut spec, &executor.socket, executor.volumes.directory());

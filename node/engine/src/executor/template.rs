@@ -163,6 +163,20 @@ pub(super) fn task_name(order: &TaskOrder, context: Context<'_>) -> String {
     Values::on_this_node(order, order.service_name.as_str(), context).of(TemplateField::TaskName)
 }
 
+/// Expands a text for a slot that has no task yet. Returns `None` if the template fails or the service is unknown.
+pub(super) fn expand_for_slot(text: &str, slot: u32, context: Context<'_>) -> Option<String> {
+    let service = context.service?;
+    let values = Values {
+        task: TaskId([0; 16]),
+        service: service.id,
+        service_name: service.spec.name.as_str(),
+        slot,
+        architecture: shoal_sys::host::architecture(),
+        context,
+    };
+    values.expand(text, &Budget::of_spec()).ok()
+}
+
 /// Returns the host name of a task on any node, or `None` if the task has the default host name.
 pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<String> {
     let spec = service.spec_of(task.report.revision).unwrap_or(&service.spec);

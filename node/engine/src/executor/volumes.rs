@@ -8,15 +8,16 @@ use shoal_cluster::intent::model::service::container::{ContainerOptions, Mount, 
 use shoal_cluster::{NodeId, TaskOrder, Views};
 use shoal_sys::error_chain::chain;
 
-use super::Executor;
+use super::{Executor, anonymous};
 use crate::container::config::Set;
+use crate::volumes::anonymous::recovery::SlotMount;
 use crate::volumes::{VolumeError, Volumes};
 
 const IMAGE_VOLUMES_MAX: usize = 1_000;
 /// The runtime mounts file systems at and below these paths, such as `/dev/shm` and `/sys/fs/cgroup`.
 const SYSTEM_PATHS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// Adds an anonymous volume for each `VOLUME` of the image. As in Swarm, these volumes are removed with their task.
+/// Adds an anonymous volume for each `VOLUME` of the image.
 ///
 /// Unlike in Swarm, a `VOLUME` below one of the service's mounts is left out. Releases up to 0.2.0 ignored it, so
 /// the service's mount can have data at that path, which an anonymous volume would hide.
@@ -58,34 +59,27 @@ fn is_file_in(layers: &[PathBuf], target: &str) -> bool {
     false
 }
 
-/// Reports a running task to the core if it has anonymous volumes.
-pub(super) fn report_anonymous(executor: &Executor, order: &TaskOrder) {
-    let mounts = &order.spec.container.mounts;
-    if mounts.iter().any(|mount| !mount.read_only && matches!(mount.source, MountSource::Volume { name: None, .. })) {
-        executor.anonymous_data.send_modify(|tasks| {
-            tasks.insert(order.id, order.service);
-        });
-    }
-}
-
 /// Creates the volumes that a task mounts, unless they exist. Waits while the data of one of them is missing.
 ///
 /// # Errors
 /// Fails if a volume cannot be created or is placed on another node.
-pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
+pub(super) async fn create(executor: &Executor, order: &TaskOrder, of_slot: &[SlotMount]) -> Result<(), String> {
     // A shim that hangs on a path would delay other containers. The shim reports a missing path.
     let paths: Vec<PathBuf> = super::host_paths(&order.spec).collect();
     for path in paths {
         shoal_sys::host_path::exists(&path).await.map_err(|hung| hung.to_string())?;
     }
 
-    for name in order.spec.container.volumes() {
+    for name in order.spec.container.volumes().chain(of_slot.iter().map(|mount| &mount.name)) {
         executor.volumes.wait_until_present(name, executor.node, &executor.views).await;
     }
-    check(&executor.views.borrow(), executor.node, order)?;
+    check(&executor.views.borrow(), executor.node, order, of_slot)?;
 
     check_drivers(&executor.volumes, &order.spec.container)?;
+    anonymous::inherit(executor, order).await?;
+    anonymous::open(executor, order.id, of_slot).await?;
 
+    let opened: BTreeSet<usize> = of_slot.iter().map(|mount| mount.number).collect();
     let volumes = Arc::clone(&executor.volumes);
     let id = order.id;
     let container = order.spec.container.clone();
@@ -97,6 +91,7 @@ pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(),
                 MountSource::Volume { name: Some(name), labels, .. } => {
                     volumes.ensure(name, labels)?;
                 }
+                MountSource::Volume { name: None, .. } if opened.contains(&number) => {}
                 MountSource::Volume { name: None, .. } => {
                     volumes.ensure_of_task(&id, number)?;
                 }
@@ -130,9 +125,10 @@ fn check_drivers(volumes: &Volumes, container: &ContainerOptions) -> Result<(), 
 ///
 /// This can happen when a slot runs an older revision that still mounts a volume which the service no longer uses.
 /// Global services are exempt, because they use a separate volume on each node.
-fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
+fn check(views: &Views, node: NodeId, order: &TaskOrder, of_slot: &[SlotMount]) -> Result<(), String> {
     let global = views.service(&order.service).is_some_and(|service| service.spec.mode.is_global());
-    let mut volumes = order.spec.container.volumes().filter(|_| !global);
+    let named = order.spec.container.volumes();
+    let mut volumes = named.chain(of_slot.iter().map(|mount| &mount.name)).filter(|_| !global);
     let away = volumes.find_map(|name| Some((name, views.volumes.get(name).filter(|holder| **holder != node)?)));
     let Some((name, holder)) = away else { return Ok(()) };
 
@@ -212,14 +208,14 @@ mod tests {
         };
 
         let [own, other] = [1, 2].map(|number| NodeId([number; 32]));
-        assert_eq!(check(&views, own, &order), Ok(()), "a new volume can be created on any node");
+        assert_eq!(check(&views, own, &order, &[]), Ok(()), "a new volume can be created on any node");
 
         views.volumes.insert(name, other);
-        assert_eq!(check(&views, other, &order), Ok(()));
-        let refused = check(&views, own, &order).unwrap_err();
+        assert_eq!(check(&views, other, &order, &[]), Ok(()));
+        let refused = check(&views, own, &order, &[]).unwrap_err();
         assert!(refused.contains("volume data lives on node node-b"), "{refused}");
 
         views.services[1].spec.mode = Mode::Global;
-        assert_eq!(check(&views, own, &order), Ok(()), "a global service has a volume on each node");
+        assert_eq!(check(&views, own, &order, &[]), Ok(()), "a global service has a volume on each node");
     }
 }

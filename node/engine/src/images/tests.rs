@@ -177,6 +177,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         plugin_volumes: Default::default(),
         backups: Default::default(),
         backed_up_volumes: Default::default(),
+        homes: Default::default(),
+        home_choices: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         start_errors: Default::default(),

@@ -198,6 +198,8 @@ pub fn views() -> Views {
         plugin_volumes: Default::default(),
         backups: Default::default(),
         backed_up_volumes: Default::default(),
+        homes: Default::default(),
+        home_choices: Default::default(),
         created_volumes: Default::default(),
         conditions: BTreeMap::new(),
         start_errors: BTreeSet::new(),

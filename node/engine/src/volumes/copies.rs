@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use shoal_cluster::intent::model::service::anonymous;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 use shoal_sys::file;
@@ -82,13 +83,13 @@ impl Volumes {
         };
 
         let path = self.directory.join(name.as_str()).join(STATE);
-        if file::replace(&path, text.as_bytes(), file::PUBLIC_MODE).is_ok() {
-            return Ok(());
+        if file::replace(&path, text.as_bytes(), file::PUBLIC_MODE).is_err() {
+            // A full disk has no room for a second file.
+            fs::write(&path, text)?;
+            fs::File::open(path)?.sync_all()?;
         }
-
-        // A full disk has no room for a second file.
-        fs::write(&path, text)?;
-        fs::File::open(path)?.sync_all()
+        self.refresh_changed(name);
+        Ok(())
     }
 
     /// Renames an outdated copy to `NAME.old`, or to `NAME.old-2` and so on. Does nothing with other volumes.
@@ -171,7 +172,11 @@ impl Volumes {
 }
 
 fn names_for_copy(name: &VolumeName) -> impl Iterator<Item = VolumeName> {
-    let stem: String = name.as_str().chars().take(STEM_CHARS_MAX).collect();
+    let mut stem: String = name.as_str().chars().take(STEM_CHARS_MAX).collect();
+    if anonymous::owner(name).is_some() {
+        // With its dots, the name would be that of another anonymous volume of the slot.
+        stem = stem.replace('.', "_");
+    }
     (1..=RENAMED_MAX).filter_map(move |number| {
         let text = if number == 1 { format!("{stem}.old") } else { format!("{stem}.old-{number}") };
         VolumeName::new(&text).ok()
@@ -258,6 +263,26 @@ mod tests {
             assert_eq!(copy.about.labels[COPY_OF_LABEL], "data");
             fill(&volumes);
         }
+    }
+
+    #[test]
+    fn outdated_anonymous_volume_is_not_reported() {
+        let (_top, volumes) = with_data();
+        let mut views = views();
+        let db = &views.services[0];
+        let slot = anonymous::volume_name(&db.spec.name, &db.id, 1, "/data");
+        volumes.exchange(&slot, &volumes.path("data")).unwrap();
+        let changed = volumes.anonymous.watch_changed();
+        assert_eq!(changed.borrow().len(), 1);
+
+        views.volumes.insert(slot.clone(), node(2));
+        assert!(volumes.review_copies(node(1), &views).contains(&slot));
+        assert!(changed.borrow().is_empty());
+
+        views.volumes.remove(&slot);
+        volumes.review_copies(node(1), &views);
+        assert!(changed.borrow().is_empty());
+        assert!(volumes.has_contents(&name(&format!("{}.old", slot.as_str().replace('.', "_")))));
     }
 
     #[test]

@@ -6,8 +6,16 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::view::TaskView;
 
 /// Returns the services that mount a volume, including services without replicas.
+///
+/// An anonymous volume belongs to one slot, so its service mounts it only while it has that slot.
 pub fn services<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a Service> {
-    let mounts = |service: &&Service| views.in_use(service).any(|spec| spec.mounts_volume(name));
+    let mounts = |service: &&Service| {
+        let slot = service.anonymous_slot(name).filter(|slot| service.spec.has_slot(*slot));
+        views.in_use(service).any(|spec| {
+            spec.mounts_volume(name)
+                || slot.is_some_and(|slot| views.claims().uses_anonymous(service, &spec.task, slot, name))
+        })
+    };
     views.services.iter().filter(mounts).collect()
 }
 
@@ -38,16 +46,28 @@ pub fn live_tasks<'a>(views: &'a Views, name: &VolumeName) -> Vec<&'a TaskView> 
         let Some(service) = views.service(&report.service) else { return true };
         let spec = service.spec_of(report.revision).unwrap_or(&service.spec);
         spec.task.container.volumes_of_slot(report.slot).any(|mounted| mounted == *name)
+            || views.claims().uses_anonymous(service, &spec.task, report.slot, name)
     };
     views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()).filter(may_mount).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::intent::model::service::anonymous;
     use shoal_cluster::intent::model::service::container::{Mount, VolumeOptions};
 
     use super::*;
     use crate::testing::cluster::views;
+
+    #[test]
+    fn anonymous_volume_is_used_while_its_slot_exists() {
+        let views = views();
+        let db = &views.services[0];
+        for (slot, users) in [(db.spec.replicas, 1), (db.spec.replicas + 1, 0)] {
+            let name = anonymous::volume_name(&db.spec.name, &db.id, slot, "/data");
+            assert_eq!(services(&views, &name).len(), users, "slot {slot}");
+        }
+    }
 
     #[test]
     fn volume_becomes_a_share_when_no_service_mounts_its_directory() {
