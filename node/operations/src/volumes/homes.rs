@@ -18,16 +18,16 @@ pub enum HomeRefusal {
     )]
     Shared { name: VolumeName, path: String },
     #[error(
-        "placing the home {name} on {to} copies no files, so service {service} would continue with whatever {to} has \
+        "placing the home {name} on {to} copies no files, so its service would continue with whatever {to} has \
          at {path}{others}: {steps}"
     )]
-    Place { name: VolumeName, to: String, service: String, path: String, others: String, steps: String },
+    Place { name: VolumeName, to: String, path: String, others: Box<str>, steps: String },
     #[error(
         "service {service} needs the home {name} to find {path} on node {node}, and could start without those files \
          on another node{others}: to give up the home anyway, run `shoal volume rm --force {name}`, which deletes no \
          files"
     )]
-    Remove { name: VolumeName, service: String, path: String, node: String, others: String },
+    Remove { name: VolumeName, service: String, path: String, node: String, others: Box<str> },
     #[error(
         "{name} records that {path} is on a network file system, which protects service {service} from a second \
          writer: to let the nodes check the path again, run `shoal volume rm --force {name}`"
@@ -68,12 +68,12 @@ pub fn check_place(views: &Views, name: &VolumeName, to: NodeId, force: bool) ->
     }
 
     let Dependents { writers, readers } = Dependents::of(&views.homes, name);
+    let others = note("these homes move too", &writers) + &note("these homes are chosen again", &readers);
     let to = node_name(views, &to);
     Err(HomeRefusal::Place {
         name: name.clone(),
-        service: home.service.to_string(),
         path: home.path.clone(),
-        others: note("these homes move too", &writers) + &note("these homes are chosen again", &readers),
+        others: others.into(),
         steps: steps(home, &to),
         to,
     })
@@ -92,7 +92,7 @@ pub fn check_remove(views: &Views, name: &VolumeName) -> Result<(), HomeRefusal>
     Err(match home.kind {
         HomeKind::Shared => HomeRefusal::RemoveShared { name, service, path },
         HomeKind::Written | HomeKind::Read => {
-            let others = note("these homes are given up too", &others);
+            let others = note("these homes are given up too", &others).into();
             HomeRefusal::Remove { name, service, path, node: node_name(views, node), others }
         }
     })

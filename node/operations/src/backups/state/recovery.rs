@@ -179,7 +179,10 @@ impl Recovery<'_> {
         }
 
         let starting = (can_start && !spec.mode.is_job()).then(|| spec.name.to_string());
-        self.apply(Command::Backup(BackupCommand::RestoreService { spec, contents })).await?;
+        let anonymous_volume = service.anonymous_volumes.first().cloned();
+        self.apply(Command::Backup(BackupCommand::RestoreService { spec, contents, anonymous_volume })).await?;
+
+        // The service must not be reported as restored if it does not mount the restored volumes.
         let views = self.node.cluster().views();
         if let Some(advice) = service.anonymous_volumes.iter().find_map(|name| advice_for_successor(&views, name)) {
             bail!(advice);
