@@ -3,18 +3,19 @@
 use std::assert_matches;
 use std::collections::BTreeSet;
 
-use shoal_cluster::Command;
 use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::intent::model::node::Availability;
-use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::{Mode, RestartCondition};
+use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_cluster::plan::host_paths::PathObstacle;
 use shoal_cluster::reports::host_paths::PathState;
 use shoal_cluster::reports::waits::Wait;
+use shoal_cluster::{Command, CommandError};
 
 use super::{
     NOWHERE, allow_many_writers, allow_moves, deploy, homes, nodes_of, power_off, power_on, reader, remove, run,
-    service, starts, update, with_path, writer,
+    service, starts, try_update, update, with_path, writer,
 };
 use crate::rebalancing::set_availability;
 use crate::support::releases::MINUTE;
@@ -213,6 +214,8 @@ fn one_replica_per_node_gives_each_slot_its_own_home() {
         let mut world = with_files_on(node);
         let mut db = writer("db", 2, PATH);
         db.placement.replicas_per_node_max = 1;
+        // With this order, no delay keeps a slot from starting before its home is chosen.
+        db.update.order = UpdateOrder::StartFirst;
         deploy(&mut world, db);
 
         let homes = homes(&world);
@@ -315,4 +318,78 @@ fn rebalance_label_frees_a_slot_whose_node_is_down() {
     update(&mut world, "db", allow_moves);
     assert_eq!(nodes_of(&world, "db").len(), 1);
     assert!(homes(&world).is_empty());
+}
+
+#[test]
+fn rebalance_label_of_the_writer_also_frees_its_readers() {
+    let mut world = with_home();
+    deploy(&mut world, reader("web", 1, PATH));
+    power_off(&mut world, 2);
+    update(&mut world, "db", allow_moves);
+    assert_eq!(nodes_of(&world, "web").len(), 1);
+}
+
+#[test]
+fn placing_a_home_moves_a_running_reader() {
+    let mut world = with_home();
+    deploy(&mut world, reader("web", 1, PATH));
+    run(&mut world, Command::PlaceVolume { name: VolumeName::new(HOME).unwrap(), node: node_id(0) });
+    assert_eq!(["db", "web"].map(|name| nodes_of(&world, name)), [[0]; 2]);
+}
+
+#[test]
+fn files_win_over_the_home_of_a_parent_directory() {
+    let mut world = with_files_on(2);
+    world.set_path(0, "/srv", PathState::Filled);
+    deploy(&mut world, writer("browser", 1, "/srv"));
+    deploy(&mut world, writer("db", 1, PATH));
+    assert_eq!(starts(&world), [1, 0, 1]);
+}
+
+#[test]
+fn missing_second_path_does_not_release_the_slot_from_its_files() {
+    for node in 0..3 {
+        let mut world = with_files_on(node);
+        world.set_path_everywhere("/srv/export", PathState::Missing);
+        deploy(&mut world, with_path(writer("db", 1, PATH), "/srv/export", false));
+
+        assert_eq!(homes(&world), [(HOME, node)].into());
+        let tried: Vec<usize> = (0..3).filter(|number| world.nodes[*number].refused > 0).collect();
+        assert_eq!(tried, [node]);
+    }
+}
+
+#[test]
+fn waiting_second_slot_never_starts_on_the_path_of_the_previous_revision() {
+    let mut world = with_files_on(2);
+    deploy(&mut world, writer("db", 2, PATH));
+    update(&mut world, "db", |spec| {
+        spec.task.container.mounts[0].source = MountSource::Bind("/srv/db-{{.Task.Slot}}".to_owned());
+        spec.update.delay_ms = 10_000;
+    });
+
+    let revision = service(&world, "db").revision;
+    assert_eq!(world.all_containers().map(|order| order.revision).collect::<Vec<_>>(), [revision; 2]);
+    assert_eq!(starts(&world).iter().sum::<usize>(), 3, "slot 1 has started twice, and slot 2 once");
+}
+
+#[test]
+fn slot_follows_its_own_home_to_a_subdirectory() {
+    let mut world = with_home();
+    power_off(&mut world, 2);
+    update(&mut world, "db", |spec| spec.task.container.mounts[0].source = MountSource::Bind("/srv/db/17".to_owned()));
+
+    power_on(&mut world, 2);
+    assert_eq!(nodes_of(&world, "db"), [2]);
+    assert_eq!(starts(&world)[..2], [0, 0]);
+}
+
+#[test]
+fn volume_on_another_node_than_the_home_is_rejected() {
+    let mut world = with_home();
+    let name = VolumeName::new("logs").unwrap();
+    run(&mut world, Command::ClaimVolume(name.clone()));
+
+    let refused = try_update(&mut world, "db", |spec| spec.task.container.mounts.push(Mount::volume(name)));
+    assert_matches!(refused, Err(CommandError::VolumesApart { .. }));
 }
