@@ -123,10 +123,9 @@ fn restore_into_new_cluster(world: &mut World) -> Result<()> {
     world.add_backup_targets()?;
     // The checker decides whether a refusal is justified.
     let terminal = world.terminal()?;
-    if terminal
-        .start("shoal backup restore --cluster --detach", Request::RestoreCluster, false, PATIENT_SECONDS)
-        .wait()?
-    {
+    // The image's volume has no backup. The option does not affect the database, whose volume has backups.
+    let line = "shoal backup restore --cluster --detach --empty-volumes";
+    if terminal.start(line, Request::RestoreCluster, false, PATIENT_SECONDS).wait()? {
         settle(world, Moment::Restored)?;
     }
     Ok(())
