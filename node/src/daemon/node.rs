@@ -11,7 +11,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::reports::symptoms::Symptoms;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::signer::Signer;
-use shoal_cluster::{Cluster, Config, NodeId, TaskId, Views, record};
+use shoal_cluster::{Cluster, Config, NodeId, TaskCommand, TaskId, Views, record};
 use shoal_containers::Runtime;
 use shoal_dns::DnsServer;
 use shoal_engine::diagnostics::doctor::Doctor;
@@ -21,6 +21,7 @@ use shoal_engine::driver::lease::{self, Lease};
 use shoal_engine::driver::stalls::StalledDisks;
 use shoal_engine::driver::view_throttle::ViewRefresh;
 use shoal_engine::driver::{Clock, Driver, Inputs, UnownedParts};
+use shoal_engine::executor::early_stop::ConfirmFn;
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::executor::lifecycle::Lifecycle;
 use shoal_engine::executor::usage;
@@ -209,8 +210,7 @@ impl Node {
 
         // Start the background tasks.
         stores.standalone.join_cluster(own, views.clone(), &executor);
-        let confirm = queries.into_confirm_fn();
-        supervisor::spawn_permanent("executor", executor::run(Arc::clone(&executor), task_commands, confirm));
+        start_executor(&executor, task_commands, queries.into_confirm_fn());
         start_network(args, &shared, data, &transport, &ports, last_names);
 
         // Start the driver.
@@ -331,6 +331,10 @@ impl PeerListeners {
 fn select_peers(identity: &Arc<Identity>, transport: &Transport, views: &watch::Receiver<Arc<Views>>) -> Watcher {
     reconcile::follow_members(transport, &identity.node_id(), &views.borrow());
     Watcher::start(Arc::clone(identity), transport.clone(), views.clone())
+}
+
+fn start_executor(executor: &Arc<Executor>, commands: mpsc::UnboundedReceiver<TaskCommand>, confirm: ConfirmFn) {
+    supervisor::spawn_permanent("executor", executor::run(Arc::clone(executor), commands, confirm));
 }
 
 /// Starts to probe the disk of the data directory.
