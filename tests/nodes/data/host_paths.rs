@@ -101,7 +101,7 @@ pub(super) fn task_waits_for_an_unmounted_disk(hosts: &mut Hosts) -> Result<()> 
     hosts.hosts[2].up(&[])?;
     hosts.ready()?;
     let first = &hosts.hosts[0];
-    wait_for_output(first, "shoal service ps --no-trunc vault", &["/srv/vault", "mount"])?;
+    wait_for_output(first, "shoal status", &["the data in /srv/vault is missing"])?;
     thread::sleep(QUIET);
     let running = first.node.running("vault")?;
     ensure!(running.is_empty(), "a task runs on the empty directory: {running:?}");
