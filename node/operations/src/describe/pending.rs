@@ -13,7 +13,7 @@ use shoal_cluster::{ServiceId, Views};
 
 use super::names::node_name;
 use super::ties::Data;
-use super::{attempts, conditions, plugins, waits};
+use super::{attempts, conditions, homes, plugins, waits};
 
 /// Explains the slots of one snapshot of the views, and caches what they have in common.
 pub struct PendingReasons<'a> {
@@ -39,6 +39,9 @@ impl<'a> PendingReasons<'a> {
         let is_over = views.attempts.get(&(service.id, slot)).is_some_and(Attempts::is_over);
 
         let blocked = match views.assignments.get(&(service.id, slot)) {
+            Some(_) if homes::wait(views, service, slot).is_some_and(homes::needs_operator) => {
+                waits::on_node(views, service, slot).map(|reason| (PendingCode::DataConflict, reason))
+            }
             Some(_) => waits::on_node(views, service, slot).map(|reason| (PendingCode::WaitsOnNode, reason)),
             None if is_over => waits_for_volume(views, service, slot),
             None if has_usable_volume(views, service) && !is_apart(views, service, slot) => self.obstacles(service),

@@ -128,6 +128,9 @@ fn only_a_lasting_wait_for_a_home_blocks_the_placement() {
         add_wait(&mut views, reason);
         let found = placement::blocked(&views, &mut PendingReasons::new(&views), &views.services[DB]);
         assert_eq!(found.map(|problem| problem.command).as_deref(), command, "{reason:?}");
+
+        let reported = of_cluster(&views, NOW_MS).into_iter().find(|problem| problem.subject == "db");
+        assert_eq!(reported.map(|problem| problem.command).as_deref(), command, "{reason:?}");
     }
 }
 

@@ -1,9 +1,6 @@
 //! Warns when two tasks of a service can write to the same data.
 
-use std::collections::BTreeMap;
-
 use shoal_cluster::intent::model::claims::Claims;
-use shoal_cluster::intent::model::home::Homes;
 use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
 
@@ -22,8 +19,7 @@ pub(crate) fn warning(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Opt
 }
 
 /// Returns a warning if an update asks for a lease, but replaces no task. A task gets its lease only when it starts.
-pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec) -> Option<String> {
-    let claims = Claims { volumes: &BTreeMap::new(), homes: &Homes::default() };
+pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec, claims: Claims<'_>) -> Option<String> {
     let gains_lease = spec.has_lease(&spec.task, claims) && !previous.has_lease(&previous.task, claims);
     let name = &spec.name;
     (gains_lease && spec.task == previous.task && !spec.mode.is_job()).then(|| {
@@ -124,6 +120,8 @@ mod tests {
         let plain = |mount: &Value| service(mount, json!({}));
         let fenced = |mount: &Value| service(mount, json!({"Labels": {"shoal.partition": "fenced"}}));
         let data = bind("/mnt/db");
+        let views = shoal_engine::testing::views();
+        let missing_lease = |spec: &ServiceSpec, previous: &ServiceSpec| missing_lease(spec, previous, views.claims());
 
         assert!(missing_lease(&fenced(&data), &plain(&data)).unwrap().contains("shoal service restart db"));
         assert_eq!(missing_lease(&fenced(&data), &fenced(&data)), None);
