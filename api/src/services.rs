@@ -36,7 +36,7 @@ pub const NODE_DOWN: &str = "its node is down";
 /// The label of a task that has its [`TaskCondition`].
 pub const CONDITION_LABEL: &str = "shoal.task.condition";
 
-/// A reason why a client should stop waiting for a task, which Docker's task states cannot express.
+/// A reason why a client may have to stop waiting for a task, which Docker's task states cannot express.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TaskCondition {
@@ -44,6 +44,8 @@ pub enum TaskCondition {
     NodeDown,
     /// The restart policy allows no further task in the slot.
     GivenUp,
+    /// The task has failed its health check since its start, but keeps running because it has data.
+    Overdue,
 }
 
 /// The kind of reason why a slot has no task.
@@ -57,6 +59,8 @@ pub enum PendingCode {
     Volume,
     /// The slot has a node, which does not start the task yet.
     WaitsOnNode,
+    /// The task would be a second writer of a host path, or would miss its data. Only an operator can end the wait.
+    DataConflict,
     /// The restart delay has not expired, or the policy allows no further task.
     RestartPolicy,
 }

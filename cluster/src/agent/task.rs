@@ -18,6 +18,11 @@ use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::reports::task::{End, TaskReport, TaskState};
 
+const OVERDUE: &str = "task: unhealthy since its start, but keeps running because it has data; if it needs longer to \
+                       start, set the health check's start_period";
+const STOPPED_OVERDUE: &str =
+    "task: stopped before it had become healthy; if it needs longer to start, set the health check's start_period";
+
 #[derive(Clone, Debug)]
 pub(super) struct Task {
     /// The part of the task's state that other nodes see.
@@ -49,6 +54,8 @@ pub(super) struct Task {
     pub(super) running_since: Option<Instant>,
     /// Whether the task is being stopped because it is unhealthy. Its exit is then a failure, whatever its exit code.
     unhealthy: bool,
+    /// Whether the task has been [overdue](super::overdue), and has not become healthy since.
+    was_overdue: bool,
 }
 
 /// Marks a task of a rollout's target revision that is still being monitored.
@@ -99,6 +106,7 @@ impl Task {
             ports: PortCheck::default(),
             running_since: None,
             unhealthy: false,
+            was_overdue: false,
         }
     }
 
@@ -112,11 +120,28 @@ impl Task {
             return false;
         }
 
+        // A stopping task with an error would give up its slot.
+        if self.report.error == OVERDUE {
+            self.report.error.clear();
+        }
+
         self.report.state = state;
         self.report.since_ms = now.wall_ms;
         if state == TaskState::Running {
             self.running_since = Some(now.mono);
+            self.was_overdue = false;
         }
+        true
+    }
+
+    /// Marks a starting task as [overdue](super::overdue). Returns `false` if that changes nothing.
+    pub(super) fn mark_overdue(&mut self) -> bool {
+        if self.report.state != TaskState::Starting || self.was_overdue {
+            return false;
+        }
+
+        self.was_overdue = true;
+        self.report.error = OVERDUE.into();
         true
     }
 
@@ -153,6 +178,11 @@ impl Task {
         };
         if self.report.error.is_empty() && state == TaskState::Failed {
             self.report.error = "task: ended by a signal, or never started".into();
+        }
+        if self.was_overdue && state == TaskState::Shutdown {
+            // After a rollback, only this task shows why the update has failed.
+            self.report.reported_end = Some(End::Unhealthy);
+            self.report.error = STOPPED_OVERDUE.into();
         }
         if let Some(reason) = self.stop_reason
             && state == TaskState::Shutdown

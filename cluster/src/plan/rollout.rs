@@ -115,8 +115,8 @@ impl<'a> Goal<'a> {
     /// Returns `true` if a task shows that its slot has reached a milestone of this rollout.
     ///
     /// `milestone` is the task's `stable` or `proven` field, which names the direction in which the task has run long
-    /// enough. Once the rollout has ended, any task of the target revision that is running or has exited is enough.
-    /// Otherwise a task that keeps failing would block the other slots forever.
+    /// enough. Once the rollout has ended, any task of the target revision that is running, is overdue or has exited
+    /// is enough. Otherwise a task that keeps failing would block the other slots forever.
     fn has_reached(&self, report: &TaskReport, milestone: Option<RolloutDirection>) -> bool {
         if report.revision != self.target.revision {
             return false;
@@ -127,6 +127,7 @@ impl<'a> Goal<'a> {
         match report.state {
             TaskState::Running => milestone.is_some_and(is_this_rollout) || is_settled,
             TaskState::Complete | TaskState::Failed => is_settled,
+            TaskState::Starting if report.is_overdue() => is_settled,
             TaskState::Accepted
             | TaskState::Preparing
             | TaskState::Starting

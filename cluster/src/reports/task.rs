@@ -36,7 +36,8 @@ pub struct TaskReport {
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
-    /// The error message for operators if the task has failed, is a stopped server or was stopped unexpectedly.
+    /// The error message for operators if the task has failed, is overdue or a stopped server, or was stopped
+    /// unexpectedly.
     pub error: String,
     pub exit_code: Option<i32>,
     #[serde(with = "crate::wire::extension::outside_base", default)]
@@ -115,6 +116,12 @@ impl TaskReport {
     /// Returns `true` if the task's process may have started, so that it may have written data.
     pub fn may_have_run(&self) -> bool {
         self.state >= TaskState::Starting && self.end() != Some(End::NeverStarted)
+    }
+
+    /// Returns `true` if the task has never been healthy and has failed its health check too often, but keeps running
+    /// because it has data. No other task has an error while it starts.
+    pub fn is_overdue(&self) -> bool {
+        self.state == TaskState::Starting && !self.error.is_empty()
     }
 
     /// Returns `true` if the task has exited with code 0, although it should have kept running.

@@ -5,6 +5,7 @@ mod changes;
 pub(crate) mod conflicts;
 pub(crate) mod data;
 pub(crate) mod data_versions;
+mod local_volumes;
 pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod nodes;

@@ -21,7 +21,7 @@ pub struct RunArgs {
     /// Container name [default: generated].
     #[arg(long)]
     name: Option<String>,
-    /// Use the image, environment, secrets, configs and networks of a service. Omit the image.
+    /// Use the image, environment, secrets, configs, networks and mounts of a service. Omit the image.
     #[arg(long, value_name = "SERVICE", conflicts_with = "pull")]
     like: Option<String>,
     /// Run the container in the background and print its ID.

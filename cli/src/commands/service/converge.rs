@@ -72,11 +72,16 @@ pub(in crate::commands) async fn converge(
             output.note(&replaced_message(name));
             return Ok(ExitCode::FAILURE);
         }
-        if progress.paused.is_some() || progress.has_given_up {
+        if progress.paused.is_some() || progress.has_given_up || progress.is_too_late {
             if let Some(task) = failure::newest(&tasks) {
                 reported.add(name, task, client, output).await;
             }
             output.note(&failure_message(name, &progress));
+            return Ok(ExitCode::FAILURE);
+        }
+
+        if let Some(reason) = &progress.data_conflict {
+            output.note(&format!("service {name} cannot start a task: {reason}"));
             return Ok(ExitCode::FAILURE);
         }
 
@@ -115,13 +120,14 @@ pub(in crate::commands) async fn converge(
     }
 }
 
-/// Returns the message for a service whose update is paused or whose tasks are no longer restarted.
+/// Returns the message for a service whose update is paused, or whose tasks are overdue or no longer restarted.
 fn failure_message(name: &str, progress: &Progress) -> String {
     match &progress.paused {
         Some(reason) => format!(
             "service {reason}\n\
              Run `shoal service update` to resume or change the update, or `shoal service rollback` to revert it."
         ),
+        None if !progress.has_given_up => failure::overdue_message(name),
         None => format!(
             "service {name} failed, and its restart policy allows no further attempt\n\
              Run `shoal service logs {name}` to see its output, and `shoal service restart {name}` to try again."

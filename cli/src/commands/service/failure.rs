@@ -30,6 +30,24 @@ pub(in crate::commands) fn has_failed(task: &Task) -> bool {
     matches!(state, Some(TaskState::FAILED | TaskState::REJECTED)) || is_stopped_server(task)
 }
 
+/// Returns `true` if a task keeps running because it has data, although it has never passed its health check.
+pub(in crate::commands) fn is_overdue(task: &Task) -> bool {
+    condition_of(task) == Some(TaskCondition::Overdue)
+}
+
+/// Returns `true` if a task has failed, is overdue, or was shut down while it was overdue.
+pub(in crate::commands) fn counts_as_failed(task: &Task) -> bool {
+    has_failed(task) || is_overdue(task) || code_of::<End>(task, END_LABEL) == Some(End::Unhealthy)
+}
+
+/// Returns the message for a service whose overdue task is not waited for.
+pub(in crate::commands) fn overdue_message(service: &str) -> String {
+    format!(
+        "service {service} has not become healthy in time. Its task keeps running, and gets traffic once its health \
+         check passes. Run `shoal why {service}` to check it."
+    )
+}
+
 /// Returns `true` if a task has exited with code 0, although it should have kept running.
 pub(super) fn is_stopped_server(task: &Task) -> bool {
     end_of(task) == Some(End::ServerStopped)
@@ -59,7 +77,7 @@ fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {
 
 /// Returns the task that failed last.
 pub(in crate::commands) fn newest<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> Option<&'a Task> {
-    let failed = tasks.into_iter().filter(|task| has_failed(task));
+    let failed = tasks.into_iter().filter(|task| counts_as_failed(task));
     failed.max_by_key(|task| task.status.as_ref().and_then(|status| status.timestamp.as_deref()))
 }
 
@@ -93,7 +111,8 @@ pub(super) async fn report(service: &str, task: &Task, client: &Client, output: 
     let container = container.ok().and_then(Result::ok).unwrap_or_default();
     let log = log.ok().and_then(Result::ok).unwrap_or_default();
 
-    let mut lines = vec![escape::line(&format!("{service}: task {} failed: {}", short_id(id), error_of(task)))];
+    let what = if is_overdue(task) { "is not healthy yet" } else { "failed" };
+    let mut lines = vec![escape::line(&format!("{service}: task {} {what}: {}", short_id(id), error_of(task)))];
     lines.extend(quoted("Output of the health check:", failed_probe(&container).unwrap_or_default()));
     lines.extend(quoted("End of the log:", &log));
     output.note(&lines.join("\n"));

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
+use bollard::models::{
+    Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec,
+    TaskSpecRestartPolicyConditionEnum as RestartCondition, TaskState,
+};
 use shoal_api::canary::CanaryStatus;
 use shoal_api::services::{PendingCode, TaskCondition};
 use shoal_cluster::reports::task::End;
@@ -37,6 +40,8 @@ pub(in crate::commands) struct Progress {
     /// The reason why the first pending task cannot start.
     pending_reason: Option<String>,
     pending_code: Option<PendingCode>,
+    /// The reason why a slot starts no task until an operator changes the service or moves its data.
+    pub(in crate::commands) data_conflict: Option<String>,
     is_rolling_out: bool,
     /// The state and the error rates of the canary that holds back the rollout.
     canary: Option<String>,
@@ -49,6 +54,8 @@ pub(in crate::commands) struct Progress {
     pub(in crate::commands) has_completed: bool,
     /// Whether the service cannot converge, because the restart policy allows no further task in one of its slots.
     pub(in crate::commands) has_given_up: bool,
+    /// Whether a task is overdue, and the restart policy asks not to keep trying. The task itself keeps running.
+    pub(in crate::commands) is_too_late: bool,
     /// Whether a slot gets no further task unless an update is forced, although the service should run it.
     pub(in crate::commands) needs_forced_update: bool,
     job: bool,
@@ -69,6 +76,14 @@ fn is_current(task: &Task, service: &Service) -> bool {
     }
     let template = service.spec.as_ref().and_then(|spec| spec.task_template.as_ref());
     task.spec.as_ref().map(without_networks) == template.map(without_networks)
+}
+
+/// Returns `true` if the restart policy limits the number of attempts after a failure.
+fn has_limited_attempts(service: &Service) -> bool {
+    let policy = service.spec.as_ref().and_then(|spec| spec.task_template.as_ref()?.restart_policy.as_ref());
+    policy.is_some_and(|policy| {
+        policy.condition == Some(RestartCondition::NONE) || policy.max_attempts.is_some_and(|attempts| attempts > 0)
+    })
 }
 
 /// Returns the task that ended last in each slot, if that task is current. Earlier tasks may belong to an earlier use
@@ -208,6 +223,9 @@ impl Progress {
         progress.is_rolled_back = update == Some(UpdateState::ROLLBACK_COMPLETED);
         let is_going_back = matches!(update, Some(UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED));
 
+        let conflict = tasks.iter().find(|task| failure::pending_code(task) == Some(PendingCode::DataConflict));
+        progress.data_conflict = conflict.map(|task| failure::error_of(task).to_owned());
+
         progress.add_results(service, tasks);
         if progress.is_rolled_back || is_going_back {
             // The current spec is the previous version again, so its tasks say nothing about the requested version.
@@ -236,7 +254,11 @@ impl Progress {
         let has_run = ended.iter().filter_map(|task| failure::end_of(task)).any(|end| end != End::NeverStarted);
         self.has_started = in_state(TaskState::RUNNING).count() > 0 || has_run || self.is_done();
 
-        let failed = failure::newest(ended.iter().copied());
+        // A job can complete without ever being healthy, and a rollout decides by itself whether a failure stops it.
+        let overdue = in_state(TaskState::STARTING).find(|task| failure::is_overdue(task));
+        self.is_too_late = overdue.is_some() && !self.job && !self.is_rolling_out && has_limited_attempts(service);
+
+        let failed = overdue.or_else(|| failure::newest(ended.iter().copied()));
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
         self.failed_task = failed.and_then(|task| task.id.clone());
 
@@ -519,6 +541,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_data_conflict_ends_the_wait_for_a_pending_task() {
+        for (code, expected) in [("data-conflict", Some("second writer")), ("waits-on-node", None)] {
+            let pending = task(TaskState::PENDING, TaskState::RUNNING, TaskSpec::default(), "second writer");
+            let progress = Progress::of(&service(1), &[with_label(pending, PENDING_LABEL, code)]);
+            assert_eq!(progress.data_conflict.as_deref(), expected);
+        }
+    }
+
+    #[test]
     fn joining_a_network_keeps_tasks_current() {
         let mut service = service(1);
         let networks = vec![NetworkAttachmentConfig { target: Some("back".to_owned()), ..Default::default() }];
@@ -653,6 +684,21 @@ mod tests {
 
         assert!(has_given_up("exit (1)", "shoal.task.condition", "given-up"));
         assert!(!has_given_up("pull: given up after 3 redirects", "shoal.task.end", "never-started"));
+    }
+
+    #[test]
+    fn overdue_task_is_explained_but_not_replaced() {
+        let starting = task(TaskState::STARTING, TaskState::RUNNING, TaskSpec::default(), "unhealthy");
+        let tasks = [with_label(starting, CONDITION_LABEL, "overdue")];
+        let mut service = service(1);
+        let waiting = Progress::of(&service, &tasks);
+        assert_eq!(waiting.line(), "overall progress: 0 out of 1 tasks (last failure: unhealthy)");
+        assert!(!waiting.is_done() && !waiting.is_too_late);
+
+        let template = service.spec.as_mut().unwrap().task_template.as_mut().unwrap();
+        template.restart_policy.get_or_insert_default().condition = Some(RestartCondition::NONE);
+        let ended = Progress::of(&service, &tasks);
+        assert!(ended.is_too_late && !ended.needs_forced_update);
     }
 
     #[test]

@@ -12,6 +12,10 @@ pub(super) enum Failure {
     RolledBack,
     /// The restart policy allows no further attempt.
     GivenUp,
+    /// A task keeps running, but has not become healthy in time.
+    Overdue,
+    /// A slot starts no task because of its data, with the node's message.
+    DataConflict(String),
     /// Another client has removed the service.
     Removed,
 }
@@ -27,8 +31,13 @@ pub(super) fn failure(progress: &Progress, one_shot: bool) -> Option<Failure> {
         Some(Failure::Paused(message.clone()))
     } else if progress.is_rolled_back {
         Some(Failure::RolledBack)
+    } else if let Some(reason) = &progress.data_conflict {
+        Some(Failure::DataConflict(reason.clone()))
+    } else if progress.has_given_up {
+        Some(Failure::GivenUp)
     } else {
-        progress.has_given_up.then_some(Failure::GivenUp)
+        // A one-shot service can complete without ever being healthy.
+        (progress.is_too_late && !one_shot).then_some(Failure::Overdue)
     }
 }
 

@@ -56,7 +56,7 @@ impl<'a> Rollout<'a> {
             let one_shot = stack.is_awaited(&step.name, Condition::Completed);
             (step.name.clone(), Watch::new(step, one_shot))
         };
-        let failed = existing.tasks.values().flatten().filter(|task| failure::has_failed(task));
+        let failed = existing.tasks.values().flatten().filter(|task| failure::counts_as_failed(task));
 
         Self {
             name,
@@ -178,7 +178,7 @@ impl<'a> Rollout<'a> {
                 watch.check_starting_tasks(self.client).await;
             }
 
-            if !self.wait.quiet || watch.has_failed() {
+            if !self.wait.quiet || watch.has_failed() || own.iter().any(failure::is_overdue) {
                 watch.report_task(own, &self.earlier_failures, self.client, output).await;
             }
             match watch.failure_message() {
@@ -203,7 +203,8 @@ impl<'a> Rollout<'a> {
         let all = self.stack.dependencies.values().flatten();
         let mut dependents = all.filter(|dependency| dependency.service == watch.name).peekable();
         let is_optional = dependents.peek().is_some() && dependents.all(|dependency| !dependency.required);
-        watch.outcome == Some(Err(Failure::GivenUp)) && !is_optional
+        matches!(watch.outcome, Some(Err(Failure::GivenUp | Failure::Overdue | Failure::DataConflict(_))))
+            && !is_optional
     }
 
     fn report_timeout(&self, output: &mut Output) {

@@ -140,6 +140,8 @@ impl Watch<'_> {
                 "service {name} failed, and its restart policy allows no further attempt. \
                  Run `shoal service logs {name}` to see its output."
             ),
+            Failure::Overdue => failure::overdue_message(name),
+            Failure::DataConflict(reason) => format!("service {name} cannot start a task: {reason}"),
             Failure::Removed => format!("service {name} was removed during the deployment"),
         })
     }

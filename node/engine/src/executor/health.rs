@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
-use shoal_cluster::{TaskId, TaskOrder};
+use shoal_cluster::intent::model::service::mounts::MountClass;
+use shoal_cluster::{TaskEvent, TaskId, TaskOrder};
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::Executor;
@@ -97,7 +99,21 @@ pub(super) fn resolve(of_service: Option<&HealthCheck>, config: &ContainerConfig
     }
 }
 
-/// Probes a running task and returns when it is unhealthy. Never returns if the task has no health check.
+/// Returns `true` if a task can write files that its successor would find.
+fn writes_data(container: &ContainerOptions) -> bool {
+    container.classified().any(|(mount, class)| match class {
+        MountClass::Volume(_) | MountClass::Anonymous | MountClass::HostPath(_) | MountClass::Share(_) => {
+            mount.keeps_writes()
+        }
+        MountClass::NotData | MountClass::HostObject | MountClass::HostFiles(_) => false,
+    })
+}
+
+/// Probes a running task and returns when it must be stopped as unhealthy. Never returns if the task has no health
+/// check.
+///
+/// A task with data is not stopped before it has ever been healthy. It may be importing data, and its successor would
+/// take a partial import for a complete one.
 ///
 /// `on_healthy` is called when the task becomes healthy for the first time.
 pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: impl FnOnce()) {
@@ -113,10 +129,12 @@ pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: im
     let mut on_healthy = (status == HealthStatus::Starting).then_some(on_healthy);
     states.begin(order.id, status);
 
+    let has_data = writes_data(&order.spec.container);
     let mut last_status = status;
     let probing = monitor.run(Health { status, ..Health::default() }, |health| {
         states.record(&order.id, health);
-        if std::mem::replace(&mut last_status, health.status) != health.status {
+        let has_changed = std::mem::replace(&mut last_status, health.status) != health.status;
+        if has_changed {
             executor.lifecycle.record(order.id, Step::Health(health.status));
         }
         if health.status == HealthStatus::Healthy
@@ -128,13 +146,25 @@ pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: im
             spawn_blocking(move || states.mark_healthy(&task));
             on_healthy();
         }
-        if health.status == HealthStatus::Unhealthy { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+
+        if health.status == HealthStatus::Unhealthy {
+            let has_been_healthy = on_healthy.is_none();
+            if has_been_healthy || !has_data {
+                return ControlFlow::Break(());
+            }
+            if has_changed {
+                tracing::warn!(task = %order.id, "a task has never been healthy, but keeps running as it has data");
+                executor.emit(TaskEvent::Overdue(order.id));
+            }
+        }
+        ControlFlow::Continue(())
     });
     probing.await;
 }
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
     use shoal_images::{DockerConfig, ImageHealth};
 
     use super::*;
@@ -172,6 +202,22 @@ mod tests {
         assert_eq!(complete(None, &DockerConfig::default()), None);
         let none = ImageHealth { test: words(&["NONE"]), ..ImageHealth::default() };
         assert_eq!(complete(None, &DockerConfig { healthcheck: Some(none), ..DockerConfig::default() }), None);
+    }
+
+    #[test]
+    fn only_mounts_that_keep_writes_spare_a_task() {
+        let volume = Mount::volume(VolumeName::new("data").unwrap());
+        let bind = |path: &str| Mount { source: MountSource::Bind(path.to_owned()), ..volume.clone() };
+        for (mount, expected) in [
+            (volume.clone(), true),
+            (bind("/srv/db"), true),
+            (bind("/var/run/docker.sock"), false),
+            (Mount { read_only: true, ..volume.clone() }, false),
+            (Mount { target: "/var/cache".to_owned(), ..volume.clone() }, false),
+        ] {
+            let container = ContainerOptions { mounts: vec![mount], ..ContainerOptions::default() };
+            assert_eq!(writes_data(&container), expected, "{:?}", container.mounts);
+        }
     }
 
     #[test]

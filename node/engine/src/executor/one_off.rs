@@ -1,17 +1,23 @@
-//! Provides a service's settings, secrets and configs to a container that is not one of its tasks.
+//! Provides a service's settings, mounts, secrets and configs to a container that is not one of its tasks.
+
+mod mounts;
 
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
-use shoal_cluster::{TaskId, TaskOrder};
+use shoal_cluster::intent::model::service::volume_template::TemplateValues;
+use shoal_cluster::{TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerSpec, Runtime};
 use shoal_sys::error_chain::chain;
 
+pub(crate) use self::mounts::inherit_mounts;
 use super::files::{self, TaskFiles};
 use super::{Executor, expand_templates};
 
-/// Returns the order for a task of this service in slot 0, with its templates expanded.
-pub fn order(executor: &Executor, service: &Service, id: TaskId) -> Result<TaskOrder, String> {
-    let views = executor.views.borrow().clone();
+/// The slot whose volumes and host paths a one-off container mounts.
+const SLOT: u32 = 1;
+
+/// Returns the order for a task of this service in slot 0, with its templates expanded. It has the mounts of [`SLOT`].
+pub fn order(executor: &Executor, views: &Views, service: &Service, id: TaskId) -> Result<TaskOrder, String> {
     let mut order = TaskOrder {
         id,
         service: service.id,
@@ -27,7 +33,14 @@ pub fn order(executor: &Executor, service: &Service, id: TaskId) -> Result<TaskO
 
     // With this label, the files would stay mounted on the host.
     order.spec.labels.remove(RELOAD_LABEL);
+
+    let mut of_slot = TaskOrder { slot: SLOT, ..order.clone() };
+    let values = TemplateValues { slot: SLOT, node: executor.node, hostname: &executor.node_name };
+    of_slot.spec.container.expand_volumes(values);
+    expand_templates(executor, &mut of_slot)?;
+
     expand_templates(executor, &mut order)?;
+    order.spec.container = of_slot.spec.container;
     Ok(order)
 }
 

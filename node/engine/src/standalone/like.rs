@@ -1,10 +1,12 @@
-//! Implements `shoal run --like`, which gives a container the image, environment, secrets and networks of a service.
+//! Implements `shoal run --like`, which gives a container the image, environment, secrets, networks and mounts of a
+//! service.
 //!
-//! The service's volumes and ports are left out, so the container neither becomes a second writer nor gets traffic.
+//! The service's ports are left out, so the container gets no traffic.
 
 use std::sync::Arc;
 
-use shoal_cluster::intent::model::service::container::MountSource;
+use shoal_api::access::API_LABEL;
+use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Service, TaskSpec};
 
 use super::{Error, NewContainer, Standalone, task_id};
@@ -20,15 +22,23 @@ impl Standalone {
     pub async fn make_like(
         &self,
         request: &mut NewContainer,
+        views: &Views,
         service: &Service,
         networks: Vec<String>,
     ) -> Result<String, Error> {
         let executor = self.executor()?;
-        let order = one_off::order(executor, service, task_id(&request.id)).map_err(Error::Invalid)?;
+        let order = one_off::order(executor, views, service, task_id(&request.id)).map_err(Error::Invalid)?;
         let task = &order.spec;
-        let image_id = one_off::fetch_image(executor, &order).await.map_err(Error::Failed)?;
 
         let NewContainer { config, host, networking, .. } = request;
+        one_off::inherit_mounts(executor, views, service, &order, config, host)
+            .map_err(|error| Error::Conflict(error.to_string()))?;
+        // Without this label, a mount of the socket would give the service's image full access to the API.
+        if let Some(access) = task.labels.get(API_LABEL) {
+            config.labels.insert(API_LABEL.to_owned(), access.clone());
+        }
+
+        let image_id = one_off::fetch_image(executor, &order).await.map_err(Error::Failed)?;
         config.image = task.image.reference.clone();
         config.merge_environment(&task.env);
         set_default(&mut config.user, task.user.as_deref());
@@ -64,6 +74,9 @@ impl Standalone {
 fn inherit_confinement(host: &mut HostConfig, task: &TaskSpec) {
     let of_task = settings::requested(task).host;
     host.extra_hosts.get_or_insert_default().extend(of_task.extra_hosts.unwrap_or_default());
+    if host.shm_size == 0 {
+        host.shm_size = of_task.shm_size;
+    }
     if host.privileged {
         return;
     }
@@ -73,28 +86,10 @@ fn inherit_confinement(host: &mut HostConfig, task: &TaskSpec) {
     host.cap_add.get_or_insert_default().extend(added);
     host.cap_drop.get_or_insert_default().extend(of_task.cap_drop.unwrap_or_default());
     host.security_opt.get_or_insert_default().splice(..0, of_task.security_opt.unwrap_or_default());
-
-    if task.read_only {
-        host.readonly_rootfs = true;
-        // Without its mounts, the program could write nowhere.
-        for mount in task.container.mounts.iter().filter(|mount| !mount.read_only) {
-            let is_directory = !matches!(mount.source, MountSource::Bind { .. });
-            if is_directory && !has_mount(host, &mount.target) {
-                host.tmpfs
-                    .get_or_insert_default()
-                    .entry(mount.target.clone())
-                    .or_insert_with(|| "mode=1777".to_owned());
-            }
-        }
-    }
+    host.readonly_rootfs |= task.read_only;
 }
 
 fn lists_capability(list: &[String], name: &str) -> bool {
     let mut listed = list.iter().map(|item| item.to_ascii_uppercase());
     listed.any(|item| item == "ALL" || item.trim_start_matches("CAP_") == name.trim_start_matches("CAP_"))
-}
-
-fn has_mount(host: &HostConfig, target: &str) -> bool {
-    host.binds.iter().flatten().any(|bind| bind.split(':').nth(1) == Some(target))
-        || host.mounts.iter().flatten().any(|mount| mount.target == target)
 }

@@ -42,6 +42,9 @@ pub fn condition_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
     if is_lost(task) {
         return Some(TaskCondition::NodeDown);
     }
+    if task.report.is_overdue() {
+        return Some(TaskCondition::Overdue);
+    }
     attempts::end_of(views, &task.report).map(|_| TaskCondition::GivenUp)
 }
 
@@ -59,7 +62,7 @@ pub fn error_of(views: &Views, task: &TaskView) -> Option<String> {
 
 /// Returns the error that a task's node has reported, unless it may quote a value that the caller must not see.
 pub(super) fn reported_error<'a>(views: &Views, report: &'a TaskReport) -> &'a str {
-    let has_run = report.end().is_some_and(|end| end != End::NeverStarted);
+    let has_run = report.is_overdue() || report.end().is_some_and(|end| end != End::NeverStarted);
     if has_run || report.error.is_empty() || may_quote(views, &report.service) {
         return &report.error;
     }

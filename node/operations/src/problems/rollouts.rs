@@ -26,11 +26,17 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
 
 fn paused(views: &Views, service: &Service, rollout: &RolloutView) -> Problem {
     let name = service.spec.name.as_str();
-    let (what, fix) = if slots::can_roll_back(views, service) {
+    let (what, mut fix) = if slots::can_roll_back(views, service) {
         ("update", Fix::roll_back(service))
     } else {
         ("rollback", Fix::new("Fix the cause, and then resume:", format!("shoal service update {name}")))
     };
+
+    // A rollback would interrupt a task that may be converting its data.
+    let failed = rollout.task.and_then(|id| views.task(&id));
+    if let Some(task) = failed.filter(|task| task.reachable && task.report.is_overdue()) {
+        fix = slots::longer_start_period(views, service, task.report.slot);
+    }
 
     let summary = format!("The {what} of service {name} is paused");
     problem(ProblemKind::UpdatePaused, name, &summary, &cause(views, service, rollout), fix)

@@ -14,7 +14,7 @@ use super::{Fix, placement, problem, reporters, slots, task_with};
 use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
 use crate::describe::pending::PendingReasons;
-use crate::describe::{attempts, tasks, workers};
+use crate::describe::{attempts, homes, tasks, workers};
 
 /// The time after which a new task that has not started is a problem, even during a planned change. The start
 /// period of its health check is added.
@@ -95,7 +95,8 @@ fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64
     let from_slot = &tasks[tasks.partition_point(|task| task.report.slot < slot)..];
     let mut in_slot = from_slot.iter().take_while(|task| task.report.slot == slot);
     match in_slot.find(|task| task.reachable && !task.report.state.is_final()) {
-        Some(task) => now_ms.abs_diff(task.report.since_ms) <= allowed_ms,
+        Some(task) => !task.report.is_overdue() && now_ms.abs_diff(task.report.since_ms) <= allowed_ms,
+        None if let Some(wait) = views.home_choices.waits.get(&key) => homes::is_brief(views, service, wait, now_ms),
         None => past.is_none() && is_replacing_tasks(views, service),
     }
 }

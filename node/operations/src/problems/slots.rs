@@ -15,8 +15,15 @@ use crate::describe::names::node_name;
 use crate::describe::pending::PendingReasons;
 use crate::describe::{attempts, tasks};
 
+/// The shortest start period that is advised for an overdue task.
+const START_PERIOD_MINUTES: u64 = 10;
+
 pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, slot: u32) -> String {
     let name = name(views, service, slot);
+    if is_overdue(views, service, slot) {
+        return format!("{name}: has failed its health check since its start, and keeps running because it has data");
+    }
+
     let mut in_slot = views.tasks_of(&service.id).iter().filter(|task| task.report.slot == slot);
     let is_stopping = in_slot.clone().any(|task| task.reachable && task.report.state == TaskState::Stopping);
     let otherwise = if is_stopping { "waits until its previous task has exited" } else { "is about to start" };
@@ -58,12 +65,38 @@ pub(super) fn task_on_node(views: &Views, service: &Service, task: &TaskView) ->
     format!("{} on {}", name(views, service, task.report.slot), node_name(views, &task.node))
 }
 
+fn is_overdue(views: &Views, service: &Service, slot: u32) -> bool {
+    let mut tasks = views.tasks_of(&service.id).iter();
+    tasks.any(|task| task.report.slot == slot && task.reachable && task.report.is_overdue())
+}
+
+/// Returns the fix for a slot whose task is overdue.
+pub(super) fn longer_start_period(views: &Views, service: &Service, slot: u32) -> Fix {
+    let check = views.effective(service).1.health.as_ref();
+    let current_ms = check.and_then(|check| check.start_period_ms).unwrap_or(0);
+    let period = format!("{}m", (2 * current_ms.div_ceil(60_000)).max(START_PERIOD_MINUTES));
+
+    let edit = Edit::Set("healthcheck.start_period", &period);
+    let change = Change::update(&service.spec, &format!("--health-start-period {period}"), &[edit]);
+    let purpose = format!(
+        "An update stops the task, so let it finish any import first. `shoal why {}` shows the output of the check. \
+         If the task only needs more time, raise start_period",
+        name(views, service, slot)
+    );
+    Fix::change(&purpose, change)
+}
+
 pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Fix {
+    if is_overdue(views, service, slot) {
+        return longer_start_period(views, service, slot);
+    }
+
     let has_given_up = views.attempts.get(&(service.id, slot)).is_some_and(|past| past.next == Next::GivenUp);
     let found = if views.assignments.get(&(service.id, slot)).is_none() && !has_given_up {
         placement::fix(views, service, slot)
     } else {
-        last_exit(views, service, slot).map(|task| after_exit(views, service, task))
+        let after_exit = || last_exit(views, service, slot).map(|task| after_exit(views, service, task));
+        placement::for_home(views, service, slot).or_else(after_exit)
     };
     found.unwrap_or_else(|| explain("Show all details of this task:", views, service, slot))
 }

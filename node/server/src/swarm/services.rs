@@ -32,7 +32,7 @@ use super::spec::{
     KnownObjects, accept, answer, answer_each, check_placeholders, hide_defaults, label_warnings, mode_word, show,
     show_template_of, with_network_ids, without_effect,
 };
-use super::{conflicts, data_versions, ports, protection, schedules, volume_owners};
+use super::{conflicts, data_versions, local_volumes, ports, protection, schedules, volume_owners};
 use crate::http::audit;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
@@ -172,7 +172,7 @@ struct Checked {
     warnings: Vec<Option<String>>,
 }
 
-/// Converts and checks the spec of a new or an updated service, and pins its image.
+/// Converts and checks the spec of a new or an updated service, pins its image, and claims its local volumes.
 async fn check(
     volumes: &VolumeAccess,
     images: &ImageAccess,
@@ -212,10 +212,13 @@ async fn check(
         ignored,
         socket,
         super::writers::warning(&spec, previous),
-        previous.and_then(|previous| super::writers::missing_lease(&spec, previous)),
+        previous.and_then(|previous| super::writers::missing_lease(&spec, previous, cluster.views().claims())),
         waits::fits_nowhere(&cluster.views(), &spec),
     ];
     warnings.extend(labels.into_iter().map(Some));
+
+    // This follows all other checks, because it changes the cluster.
+    warnings.extend(local_volumes::hand_over(volumes, previous, &spec).await?.into_iter().map(Some));
 
     Ok(Checked { spec, warnings })
 }
