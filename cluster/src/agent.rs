@@ -51,6 +51,7 @@ mod homes;
 mod identity;
 mod jobs;
 mod location;
+mod overdue;
 mod ports;
 mod preparation;
 mod reconcile;
@@ -253,6 +254,7 @@ impl Agent {
             TaskEvent::Starting(id) => self.advance(now, id, TaskState::Starting),
             TaskEvent::Running(id) => self.advance(now, id, TaskState::Running),
             TaskEvent::Unhealthy(id) => self.give_up(now, id),
+            TaskEvent::Overdue(id) => self.mark_overdue(id),
             TaskEvent::StartFailed { id, exit_code, error } => self.failed_to_start(now, id, exit_code, error),
             TaskEvent::Ended { id, exit_code, error } => self.ended(now, id, exit_code, error),
         }
@@ -286,6 +288,7 @@ impl Agent {
         self.watch_start_failures(now, cluster, &mut goals);
         self.watch_ports(now, cluster, &mut goals);
         self.watch_moved(now, cluster, &mut goals);
+        self.report_overdue();
         self.watch_preparations(now, cluster, &mut goals);
         self.absences.update(now.mono, cluster.membership);
         self.watch_takeover(now, cluster);

@@ -175,6 +175,9 @@ pub enum TaskEvent {
     Running(TaskId),
     /// The health check has failed too often. The executor stops the task, which is treated as a failure.
     Unhealthy(TaskId),
+    /// Like [`Self::Unhealthy`], but the task has data and has never been healthy, so the executor keeps it running.
+    /// [`Self::Running`] follows if the check passes later.
+    Overdue(TaskId),
     /// The task has failed before its process started. No other event about the task follows.
     StartFailed {
         id: TaskId,

@@ -93,6 +93,11 @@ impl StateRef<'_> {
         !nodes().any(|node| node.suits(to)) && nodes().any(|node| node.suits(from))
     }
 
+    /// Returns `true` if a member meets the constraints of a spec, whether or not it is up.
+    pub(crate) fn suits(&self, node: &NodeId, spec: &ServiceSpec) -> bool {
+        self.membership.members().get(node).is_some_and(|member| inputs::node_input(member, self.intent).suits(spec))
+    }
+
     /// Returns the members that may be on the other side of a partition, if this node lacks a majority.
     pub(crate) fn other_side(&self) -> impl Iterator<Item = &Member> {
         let members = self.membership.insiders();

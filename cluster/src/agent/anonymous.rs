@@ -7,6 +7,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::reconcile::task_spec;
 use super::rolling::wake;
 use super::{Agent, AgentAction, Slot};
 use crate::clock::Now;
@@ -27,7 +28,7 @@ pub(super) struct AnonymousVolumes {
     changed: BTreeSet<VolumeName>,
     /// The slots that have continued on another node since they wrote to their volumes here.
     superseded: BTreeSet<Slot>,
-    /// The slots whose next task here would mount a changed volume.
+    /// The slots whose current or next task here mounts a changed volume.
     pub(super) slots: BTreeSet<Slot>,
 }
 
@@ -40,17 +41,22 @@ impl Agent {
     pub(super) fn watch_anonymous_volumes(&mut self, cluster: StateRef<'_>) {
         let claims = cluster.intent.claims();
         let mut by_slot: BTreeMap<Slot, (&Service, Vec<VolumeName>)> = BTreeMap::new();
+        let mut in_use = BTreeSet::new();
         for name in self.anonymous.changed.difference(&self.held_volumes) {
-            if let Some((owner, slot)) = anonymous::owner(name)
-                && let Some(service) = cluster.intent.service_named(&owner)
-                && service.spec.has_slot(slot)
-                && claims.uses_anonymous(service, cluster.intent.effective(service).1, slot, name)
-            {
+            let Some((owner, slot)) = anonymous::owner(name) else { continue };
+            let Some(service) = cluster.intent.service_named(&owner).filter(|it| it.spec.has_slot(slot)) else {
+                continue;
+            };
+
+            if claims.uses_anonymous(service, cluster.intent.effective(service).1, slot, name) {
                 by_slot.entry((service.id, slot)).or_insert((service, Vec::new())).1.push(name.clone());
+            } else if self.mounts_anonymous(cluster, service, slot, name) {
+                // The successor may be waiting for this task to exit, so that its named volume can inherit the files.
+                in_use.insert((service.id, slot));
             }
         }
 
-        self.anonymous.slots = by_slot.keys().copied().collect();
+        self.anonymous.slots = by_slot.keys().copied().chain(in_use).collect();
         self.anonymous.superseded.retain(|slot| by_slot.contains_key(slot));
         let mut reported = BTreeSet::new();
         for (slot, (service, names)) in by_slot {
@@ -74,6 +80,14 @@ impl Agent {
         if cluster.reports.of(&self.own).map_or(!reported.is_empty(), |report| report.anonymous_data != reported) {
             self.actions.push_back(AgentAction::ReportAnonymousData(reported));
         }
+    }
+
+    /// Returns `true` if a task on this node has not exited and mounts an anonymous volume.
+    fn mounts_anonymous(&self, cluster: StateRef<'_>, service: &Service, slot: u32, name: &VolumeName) -> bool {
+        let live =
+            self.tasks.values().filter(|task| task.slot() == (service.id, slot) && !task.report.state.is_final());
+        let mut specs = live.filter_map(|task| task_spec(service, task.report.revision));
+        specs.any(|spec| cluster.intent.claims().uses_anonymous(service, spec, slot, name))
     }
 
     /// Returns `true` if this node's copies of a slot's volumes are the ones with which the slot must continue.

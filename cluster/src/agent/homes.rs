@@ -6,10 +6,11 @@ use alloc::collections::BTreeMap;
 
 use super::{Agent, AgentAction, Slot};
 use crate::intent::model::home::Home;
-use crate::intent::model::service::TaskSpec;
-use crate::intent::model::service::mounts::{MountClass, normalised};
+use crate::intent::model::service::Service;
+use crate::intent::model::service::mounts::MountClass;
 use crate::plan::StateRef;
 use crate::plan::host_paths::{HomeChoices, PathObstacle, PathWait};
+use crate::plan::rollout::Aim;
 use crate::reports::host_paths::{PathFinding, PathKey, PathStates};
 use crate::reports::waits::Wait;
 
@@ -45,14 +46,25 @@ impl Agent {
     }
 
     /// Returns the reason why a slot must not start a task with one of its host paths.
-    pub(super) fn home_wait(&self, slot: Slot, task: &TaskSpec) -> Option<Wait> {
-        let wait = self.host_paths.waits.get(&slot)?;
-
+    pub(super) fn home_wait(&self, cluster: StateRef<'_>, service: &Service, slot: u32, aim: Aim<'_>) -> Option<Wait> {
         // The previous revision may not mount the path, and can then still be started.
-        let is_mounted = task.container.classified().any(|(_, class)| match class {
-            MountClass::HostPath(path) | MountClass::HostFiles(path) => normalised(path) == wait.path,
-            _ => false,
+        if let Some(wait) = self.host_paths.waits.get(&(service.id, slot))
+            && aim.task.container.host_path(&wait.path).is_some()
+        {
+            return Some(if wait.reason == PathObstacle::SecondWriter { Wait::SecondWriter } else { Wait::Home });
+        }
+
+        // Homes are chosen only for the target. A slot that has been kept off the previous revision's path waits for
+        // the update to reach it.
+        if aim.revision == cluster.intent.effective(service).0 || !service.spec.stays_with_data() {
+            return None;
+        }
+        let claims = cluster.intent.claims();
+        let is_kept_off = aim.task.container.classified().any(|(_, class)| {
+            matches!(class, MountClass::HostPath(_))
+                && claims.home(&service.spec, slot, class).is_none()
+                && claims.home(&service.spec, 1, class).is_some()
         });
-        is_mounted.then_some(if wait.reason == PathObstacle::SecondWriter { Wait::SecondWriter } else { Wait::Home })
+        is_kept_off.then_some(Wait::Home)
     }
 }

@@ -270,7 +270,7 @@ impl Agent {
                 let stops = match state {
                     TaskState::Accepted | TaskState::Preparing | TaskState::Starting => true,
                     TaskState::Running if self.keeps_running_tasks(cluster, service, aim, goals) => false,
-                    TaskState::Running if !is_due || self.home_wait(slot, aim.task).is_some() => false,
+                    TaskState::Running if !is_due || self.home_wait(cluster, service, slot.1, aim).is_some() => false,
                     TaskState::Running => {
                         let succeeded = self.slots.get(&slot).is_some_and(|known| known.is_done_with(aim.revision));
                         let stops_first = !goals.starts_beside(service, slot.1, before);

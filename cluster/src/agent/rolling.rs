@@ -30,7 +30,7 @@ pub(super) struct Goals<'a> {
     proven: BTreeMap<ServiceId, bool>,
     /// The services whose slots on this node run the base revision while another node tries the target.
     fallen_back: BTreeSet<ServiceId>,
-    /// The slots whose next task on this node would mount an anonymous volume with data.
+    /// The slots that have data in an anonymous volume on this node.
     with_anonymous_data: BTreeSet<Slot>,
 }
 
@@ -185,7 +185,7 @@ impl Agent {
                 }
             } else if (is_running || (is_of_rollout && has_exited(&task.report)))
                 && !cluster.intent.has_left_base(service, task.report.slot)
-                && let Some(version) = service.progress_version()
+                && let Some(version) = cluster.intent.progress_version(service)
             {
                 updated.insert((task.slot(), version));
             }

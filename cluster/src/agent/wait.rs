@@ -63,7 +63,7 @@ impl Agent {
         if self.awaits_claim(now, cluster, service, slot, aim.task) {
             return Err(Wait::VolumeElsewhere);
         }
-        if let Some(wait) = self.home_wait(slot, aim.task) {
+        if let Some(wait) = self.home_wait(cluster, service, slot.1, aim) {
             return Err(wait);
         }
 

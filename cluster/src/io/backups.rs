@@ -10,6 +10,7 @@ use crate::intent::model::backups::{BackupResult, BackupSpec, Findings};
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::object::{DataKind, ObjectName};
 use crate::intent::model::service::ServiceSpec;
+use crate::intent::model::service::container::VolumeName;
 use crate::signer::vault::Plain;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,5 +48,7 @@ pub enum BackupCommand {
     RestoreService {
         spec: Box<ServiceSpec>,
         contents: Vec<ContentRef>,
+        /// One of the anonymous volumes that the service has had. It gets an id with which it finds them all again.
+        anonymous_volume: Option<VolumeName>,
     },
 }

@@ -18,7 +18,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use self::index::PathIndex;
+use self::index::{PathIndex, PathUser};
 use self::open::{OpenPath, OpenSlot, Writer};
 use super::StateRef;
 use crate::id::{NodeId, ServiceId};
@@ -148,7 +148,7 @@ impl Chooser<'_> {
             if self.choices.checks.contains_key(&path.key)
                 && let Some(node) = self.missing_report(slot, path)
             {
-                self.unchecked.insert(&path.path, &slot.service.spec.name, node);
+                self.unchecked.insert(&path.home, node);
             }
         }
     }
@@ -162,7 +162,7 @@ impl Chooser<'_> {
         // from crossing a claim that is still in transit.
         for path in &slot.paths {
             let related = || self.unchecked.related(&path.path).next().filter(|_| slot.running_on.is_none());
-            if let Some(node) = self.missing_report(slot, path).or_else(|| related().map(|(_, node)| *node)) {
+            if let Some(node) = self.missing_report(slot, path).or_else(|| related().map(|user| user.node)) {
                 return self.wait(slot, path, PathObstacle::Unchecked(node));
             }
         }
@@ -208,10 +208,13 @@ impl Chooser<'_> {
             let is_active = self.cluster.plan.node_input(node).is_some_and(|node| node.active);
             (missed, Reverse(followed), !has_all(node), *node != slot.assigned, !is_active)
         });
-        let Some(best) = best else { return };
+        let Some((first, _)) = paths.first() else { return };
+        // Another slot has just taken the assigned node, and its claim will change the plan.
+        let Some(best) = best else { return self.wait(slot, first, PathObstacle::Unclaimed(slot.assigned)) };
 
         // The start fails and names the missing path. A claim would keep the slot from trying other nodes.
-        if !has_all(&best) && !has_all(&slot.assigned) && slot.running_on.is_none() {
+        let would_miss_data = paths.iter().any(|(_, evidence)| evidence.rules_out(&slot.assigned));
+        if !has_all(&best) && !has_all(&slot.assigned) && !would_miss_data && slot.running_on.is_none() {
             return;
         }
 
@@ -230,15 +233,14 @@ impl Chooser<'_> {
     /// Returns the nodes of a slot on which the homes of its service's other slots leave room for it.
     fn nodes_with_room(&self, slot: &OpenSlot<'_>, paths: &[&OpenPath]) -> Vec<NodeId> {
         let mut nodes = slot.nodes().to_vec();
-        let limit = slot.service.spec.replicas_per_node_max() as usize;
+        let spec = &slot.service.spec;
+        let limit = spec.replicas_per_node_max() as usize;
         let Some(path) = paths.first().filter(|_| limit > 0 && slot.running_on.is_none()) else { return nodes };
 
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for other in slot.service.spec.slot_numbers().filter(|other| *other != slot.number) {
-            let name = Home { slot: Some(other), ..path.home.clone() }.name();
-            let chosen = self.choices.chosen.get(&name).map(|chosen| chosen.node);
-            if let Some(node) = self.cluster.intent.claims().node_of(&name).or(chosen) {
-                *taken.entry(node).or_default() += 1;
+        for user in self.written.at(&path.path).filter(|user| user.service == spec.name) {
+            if user.slot.is_some_and(|other| other != slot.number && spec.has_slot(other)) {
+                *taken.entry(user.node).or_default() += 1;
             }
         }
         nodes.retain(|node| taken.get(node).is_none_or(|count| *count < limit));
@@ -246,21 +248,32 @@ impl Chooser<'_> {
     }
 
     fn evidence(&self, slot: &OpenSlot<'_>, path: &OpenPath, nodes: &[NodeId]) -> Evidence {
-        let filled = nodes.iter().filter(|node| self.state(node, path) == Some(PathState::Filled)).copied().collect();
+        let filled: BTreeSet<NodeId> =
+            nodes.iter().filter(|node| self.state(node, path) == Some(PathState::Filled)).copied().collect();
         if has_template(&path.path) {
             return Evidence { homes: BTreeSet::new(), filled };
         }
 
-        // The other slots of a service have their own files, unless they may write to the same ones.
-        let spec = &slot.service.spec;
-        let follows_own = path.home.kind == HomeKind::Written && path.home.slot.is_none();
-        let related = self.written.related(&path.path).filter(|(service, _)| follows_own || *service != spec.name);
-        Evidence { homes: related.map(|(_, node)| *node).filter(|node| nodes.contains(node)).collect(), filled }
+        // A slot follows its own earlier homes, unless it no longer writes. The service's other slots have their own
+        // files, unless they may write to the same ones.
+        let is_followed = |user: &&PathUser| {
+            let has_same_files = user.slot.is_none() || path.home.slot.is_none() || user.slot == path.home.slot;
+            let is_own = user.service == slot.service.spec.name;
+            nodes.contains(&user.node) && (!is_own || (path.home.kind == HomeKind::Written && has_same_files))
+        };
+        // The writer of a parent directory may never have touched this path, whose files are then on another node.
+        let may_have_files = |user: &&PathUser| {
+            filled.is_empty() || filled.contains(&user.node) || !self.cluster.membership.is_up(&user.node)
+        };
+
+        let above = self.written.above(&path.path).filter(may_have_files);
+        let homes = self.written.within(&path.path).chain(above).filter(is_followed).map(|user| user.node).collect();
+        Evidence { homes, filled }
     }
 
     fn claim(&mut self, slot: &OpenSlot<'_>, path: &OpenPath, node: NodeId, home: Home) {
         if home.kind == HomeKind::Written {
-            self.written.insert(&home.path, &home.service, node);
+            self.written.insert(&home, node);
         }
         let chosen = self.choices.chosen.entry(home.name()).or_insert(ChosenHome { node, key: path.key, home });
         let node = chosen.node;

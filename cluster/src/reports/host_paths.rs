@@ -58,3 +58,16 @@ impl Reports {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn item_keeps_its_kind_and_fits_the_most_paths() {
+        let states: PathStates = (0..PATHS_MAX as u64).map(|it| (PathKey(u64::MAX - it), PathState::Object)).collect();
+        let item = Item::make(0, &ItemKey::HostPaths, Some(wire::encode(&states)));
+        assert_eq!((item.kind, item.key.len()), (18, 0));
+        assert!(item.read().is_ok() && wire::encode(&states).len() <= ITEM_BYTES_MAX);
+    }
+}

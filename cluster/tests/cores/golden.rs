@@ -801,6 +801,7 @@ fn deployment_vectors() -> Vec<(&'static str, Vec<u8>)> {
         written_ms: 4,
         change: Deployed::UpdatedService(Replaced::new(crate::support::spec("web", 1), Some(&after))),
         has_marks: true,
+        anonymous_volume: None,
         after: Some(Written(after).into()),
     };
     vec![("value undo after", extension::encode(&undo).split_off(wire::encode(&undo).len()))]
@@ -942,6 +943,7 @@ fn version_vectors() -> Vec<(&'static str, Vec<u8>)> {
         written_ms: 10,
         change,
         has_marks: false,
+        anonymous_volume: None,
         after: None,
     };
 

@@ -56,9 +56,9 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
             }
             restore_data(ctx, kind, &new, &versions, is_template)
         }
-        BackupCommand::RestoreService { mut spec, contents } => {
+        BackupCommand::RestoreService { mut spec, contents, anonymous_volume } => {
             ctx.intent.encrypted().pin(&mut spec, &contents);
-            services::insert(ctx, *spec).map(drop)
+            services::insert(ctx, *spec, anonymous_volume.as_ref()).map(drop)
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::control::Context;
 use crate::intent::key::Key;
 use crate::intent::model::deployment::{Deployed, Deployment, Position, Replaced, STACK_LABEL, Undo, Written};
 use crate::intent::model::object::{Data, DataKind, ObjectName};
+use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::{CommandError, VersionError};
 use crate::limits::{DEPLOYMENTS_MAX, VALUE_BYTES_MAX};
@@ -89,7 +90,9 @@ pub(super) fn record(ctx: &mut Context, change: Deployed, after: Option<&Service
     let existing = positions.iter().find(|position| position.id == id).copied();
     let position = existing.unwrap_or(Position { sequence, started_ms: written_ms, id });
     let after = after.map(|spec| Written(spec.clone()).into());
-    let mut undo = Undo { stack: stack.clone(), position, written_ms, change, has_marks: true, after };
+    let anonymous_volume = anonymous_volume(ctx, &change);
+    let mut undo =
+        Undo { stack: stack.clone(), position, written_ms, change, has_marks: true, after, anonymous_volume };
     if extension::encode(&undo).len() > VALUE_BYTES_MAX {
         undo.after = None;
     }
@@ -100,6 +103,15 @@ pub(super) fn record(ctx: &mut Context, change: Deployed, after: Option<&Service
         rows::remove(ctx, &table, |undo| undo.stack == stack && undo.position <= *expired);
     }
     Ok(())
+}
+
+/// Returns a claimed anonymous volume of the service that a change is about to remove.
+fn anonymous_volume(ctx: &Context, change: &Deployed) -> Option<VolumeName> {
+    if !matches!(change, Deployed::RemovedService(_)) || !ctx.intent.has_homes() {
+        return None;
+    }
+    let service = ctx.intent.service_named(change.service()?)?;
+    ctx.intent.volumes().keys().find(|name| service.anonymous_slot(name).is_some()).cloned()
 }
 
 /// Returns the change of an object that the command's deployment has already made.

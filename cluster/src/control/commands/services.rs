@@ -17,7 +17,8 @@ use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
-use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec};
+use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
@@ -28,11 +29,16 @@ use crate::wire::extension::{self, Extensible};
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
     volumes::check_one_writer(None, &spec)?;
     ctx.intent.encrypted().pin(&mut spec, &[]);
-    insert(ctx, spec)
+    insert(ctx, spec, None)
 }
 
-/// Creates a service with the pins that its spec has.
-pub(super) fn insert(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
+/// Creates a service with the pins that its spec has. It takes over the anonymous volumes of the earlier service that
+/// has had `volume`.
+pub(super) fn insert(
+    ctx: &mut Context,
+    mut spec: ServiceSpec,
+    volume: Option<&VolumeName>,
+) -> Result<Receipt, CommandError> {
     spec.check()?;
     Schedule::check(None, &spec)?;
     Policy::check(None, &spec)?;
@@ -48,8 +54,9 @@ pub(super) fn insert(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
     https::check(ctx, None, &spec)?;
 
     let dot = ctx.intent.next_dot();
+    let new_id = ServiceId::derive(&dot.actor.node, dot.actor.epoch, dot.counter);
     let service = Service {
-        id: ServiceId::derive(&dot.actor.node, dot.actor.epoch, dot.counter),
+        id: volume.and_then(|volume| anonymous::id_with_volume(volume, &new_id)).unwrap_or(new_id),
         version: 1,
         index: 0,
         revision: spec.task.revision(),
@@ -307,11 +314,13 @@ fn excludes_tasks(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool 
 /// Returns `true` if a service has tasks that have failed by themselves, and no task that runs or has ended otherwise.
 fn has_only_failed(ctx: &Context, service: &Service) -> bool {
     let tasks = ctx.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, 0..=u32::MAX));
-    let mut tried = tasks.filter(|task| task.state >= TaskState::Running).peekable();
+    let mut tried = tasks.filter(|task| task.state >= TaskState::Running || task.is_overdue()).peekable();
 
     !ctx.plan.inputs().has_down_members
         && tried.peek().is_some()
-        && tried.all(|task| task.outcome() == TaskState::Failed && task.end() != Some(End::Interrupted))
+        && tried.all(|task| {
+            task.is_overdue() || (task.outcome() == TaskState::Failed && task.end() != Some(End::Interrupted))
+        })
 }
 
 /// Returns the history of the next version of a service, whose base decides where an automatic rollback goes.

@@ -67,9 +67,9 @@ fn undo_all(ctx: &mut Context, changes: &[Undo]) -> Result<(), CommandError> {
         }
     }
 
-    if restore_services(ctx, &mut specs).is_err() {
+    if restore_services(ctx, &mut specs, changes).is_err() {
         release_ports(ctx, &specs)?;
-        restore_services(ctx, &mut specs)?;
+        restore_services(ctx, &mut specs, changes)?;
     }
     Ok(())
 }
@@ -93,12 +93,12 @@ fn restore_data(ctx: &mut Context, kind: DataKind, before: &Data, content: Conte
 }
 
 /// Writes the specs in any order that works, and leaves the rejected specs in the list.
-fn restore_services(ctx: &mut Context, specs: &mut Vec<ServiceSpec>) -> Result<(), CommandError> {
+fn restore_services(ctx: &mut Context, specs: &mut Vec<ServiceSpec>, changes: &[Undo]) -> Result<(), CommandError> {
     loop {
         let count = specs.len();
         let mut result = Ok(());
         for spec in core::mem::take(specs) {
-            if let Err(error) = restore_service(ctx, spec.clone()) {
+            if let Err(error) = restore_service(ctx, spec.clone(), changes) {
                 result = Err(error);
                 specs.push(spec);
             }
@@ -110,10 +110,11 @@ fn restore_services(ctx: &mut Context, specs: &mut Vec<ServiceSpec>) -> Result<(
     }
 }
 
-fn restore_service(ctx: &mut Context, spec: ServiceSpec) -> Result<Receipt, CommandError> {
+fn restore_service(ctx: &mut Context, spec: ServiceSpec, changes: &[Undo]) -> Result<Receipt, CommandError> {
     let Some(current) = ctx.intent.service_named(&spec.name) else {
         contents::check_stored(ctx, &spec)?;
-        return services::insert(ctx, spec);
+        let removal = changes.iter().find(|undo| undo.change.service() == Some(&spec.name));
+        return services::insert(ctx, spec, removal.and_then(|undo| undo.anonymous_volume.as_ref()));
     };
     if discriminant(&current.spec.mode) != discriminant(&spec.mode) {
         return Err(CommandError::ModeChange(spec.name));

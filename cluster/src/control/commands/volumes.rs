@@ -37,7 +37,13 @@ pub(super) fn place(ctx: &mut Context, name: &VolumeName, node: NodeId) -> Resul
         ctx.publish(entry);
     }
     for reader in &dependents.readers {
-        volumes::release(ctx, reader);
+        let service = ctx.intent.homes().get(reader).and_then(|(_, home)| ctx.intent.service_named(&home.service));
+        if service.is_some_and(|service| ctx.state().suits(&node, &service.spec)) {
+            let entry = ctx.intent.place_volume(ctx.now.wall_ms, reader, &node);
+            ctx.publish(entry);
+        } else {
+            volumes::release(ctx, reader);
+        }
     }
     Ok(Receipt::Done)
 }
@@ -108,6 +114,10 @@ pub(super) fn release_unneeded(ctx: &mut Context, service: &Service) {
     for (name, (_, home)) in ctx.intent.homes().iter() {
         if home.service == service.spec.name && home.kind != HomeKind::Shared {
             names.push(name.clone());
+            let Dependents { writers, readers } = Dependents::of(ctx.intent.homes(), name);
+            if writers.is_empty() {
+                names.extend(readers);
+            }
         }
     }
     for name in &names {
@@ -169,8 +179,30 @@ pub(super) fn check_same_node(
         return Ok(());
     }
 
-    match plan::volumes::apart_in_any_slot(&ctx.intent, spec) {
+    match plan::volumes::apart_in_any_slot(&ctx.intent, spec).or_else(|| apart_from_unnamed(ctx, current, spec)) {
         Some([one, other]) => Err(CommandError::VolumesApart { one, other }),
         None => Ok(()),
     }
+}
+
+/// Returns two claims on different nodes that one slot would need, if one of them is a home or an anonymous volume.
+fn apart_from_unnamed(
+    ctx: &Context,
+    current: Option<&Service>,
+    spec: &ServiceSpec,
+) -> Option<[(VolumeName, NodeId); 2]> {
+    if !spec.stays_with_data() || spec.task.container.mounts.is_empty() {
+        return None;
+    }
+
+    let claims = ctx.intent.claims();
+    spec.slot_numbers().find_map(|slot| {
+        let mut needed = claims.homes_of_slot(spec, &spec.task, slot);
+        needed.extend(current.map_or_default(|current| claims.anonymous_of_slot(current, &spec.task, slot)));
+        needed.extend(claims.named_of_slot(&spec.task, slot));
+
+        let one = needed.first()?;
+        let other = needed.iter().find(|(_, node)| *node != one.1)?;
+        Some([one.clone(), other.clone()])
+    })
 }

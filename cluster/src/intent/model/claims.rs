@@ -33,38 +33,38 @@ impl<'a> Claims<'a> {
 
     /// Returns all volumes and homes that a slot's task needs and that exist, each with its node.
     pub fn of_slot(self, service: &Service, task: &TaskSpec, slot: u32) -> Vec<(VolumeName, NodeId)> {
-        let named = task.container.volumes_of_slot(slot);
-        let mut claims: Vec<_> =
-            named.filter_map(|name| self.volumes.get(&name).copied().map(|node| (name, node))).collect();
-        claims.extend(self.unnamed_of_slot(service, task, slot));
-        claims
+        [self.named_of_slot(task, slot), self.unnamed_of_slot(service, task, slot)].concat()
     }
 
     /// Like [`Self::of_slot`], but returns only the anonymous volumes and the homes.
     pub fn unnamed_of_slot(self, service: &Service, task: &TaskSpec, slot: u32) -> Vec<(VolumeName, NodeId)> {
-        let mut claims = Vec::new();
         if !service.spec.stays_with_data() {
-            return claims;
+            return Vec::new();
+        }
+        [self.anonymous_of_slot(service, task, slot), self.homes_of_slot(&service.spec, task, slot)].concat()
+    }
+
+    pub(crate) fn named_of_slot(self, task: &TaskSpec, slot: u32) -> Vec<(VolumeName, NodeId)> {
+        let names = task.container.volumes_of_slot(slot);
+        names.filter_map(|name| self.volumes.get(&name).copied().map(|node| (name, node))).collect()
+    }
+
+    pub(crate) fn anonymous_of_slot(self, service: &Service, task: &TaskSpec, slot: u32) -> Vec<(VolumeName, NodeId)> {
+        if self.volumes.is_empty() || mutation::on(Mutation::AnonymousDataMoved) {
+            return Vec::new();
         }
 
-        if !self.volumes.is_empty() && !mutation::on(Mutation::AnonymousDataMoved) {
-            let from_first = self.volumes.range(service.first_anonymous_name(slot)..);
-            for (name, node) in from_first.take_while(|(name, _)| service.anonymous_slot(name) == Some(slot)) {
-                if self.uses_anonymous(service, task, slot, name) {
-                    claims.push((name.clone(), *node));
-                }
-            }
-        }
+        let from_first = self.volumes.range(service.first_anonymous_name(slot)..);
+        let of_slot = from_first.take_while(|(name, _)| service.anonymous_slot(name) == Some(slot));
+        let used = of_slot.filter(|(name, _)| self.uses_anonymous(service, task, slot, name));
+        used.map(|(name, node)| (name.clone(), *node)).collect()
+    }
 
-        for (_, class) in task.container.classified() {
-            if let Some((name, node, home)) = self.home(&service.spec, slot, class)
-                && home.kind != HomeKind::Shared
-                && !mutation::on(Mutation::HomesIgnored)
-            {
-                claims.push((name.clone(), node));
-            }
-        }
-        claims
+    /// Returns the homes that tie a slot to a node.
+    pub(crate) fn homes_of_slot(self, spec: &ServiceSpec, task: &TaskSpec, slot: u32) -> Vec<(VolumeName, NodeId)> {
+        let homes = task.container.classified().filter_map(|(_, class)| self.home(spec, slot, class));
+        let local = homes.filter(|(.., home)| home.kind != HomeKind::Shared && !mutation::on(Mutation::HomesIgnored));
+        local.map(|(name, node, _)| (name.clone(), node)).collect()
     }
 
     /// Returns `true` if a slot's task uses an anonymous volume, whether or not the volume has a claim.

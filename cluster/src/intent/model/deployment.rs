@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::contents::ContentRef;
 use super::object::{Data, DataKind, Encrypted, Network, ObjectName};
 use super::schedule::Schedule;
+use super::service::container::VolumeName;
 use super::service::settings::{self, Setting};
 use super::service::{RestartCondition, Service, ServiceSpec};
 use super::table::{Row, Table};
@@ -61,6 +62,9 @@ pub struct Undo {
     /// The spec that an updated service got. It is missing before format 18, and if the record would be too large.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub after: Option<Box<Written>>,
+    /// One of the anonymous volumes of a removed service. The restored service gets an id that leads to them.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub anonymous_volume: Option<VolumeName>,
 }
 
 /// The spec that a deployment has given a service.
@@ -284,8 +288,11 @@ fn runs_when_written(spec: &ServiceSpec) -> bool {
 }
 
 impl Extensible for Undo {
-    const EXTENSIONS: &'static [Field<Self>] =
-        &[extension_field!(1, since 17, has_marks), extension_field!(2, since 18, after)];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 17, has_marks),
+        extension_field!(2, since 18, after),
+        extension_field!(3, since 19, anonymous_volume),
+    ];
 }
 
 impl Row for Undo {

@@ -73,7 +73,7 @@ pub(crate) fn name(service: &Name, slot: Option<u32>, kind: HomeKind, path: &str
 pub struct Dependents {
     /// The writers of the same path or of a path below it. They go wherever the files go.
     pub writers: Vec<VolumeName>,
-    /// The readers of those files, which must look for them again if they move.
+    /// The readers that are on the node only because of those files.
     pub readers: Vec<VolumeName>,
 }
 
@@ -85,17 +85,20 @@ impl Dependents {
             return dependents;
         }
 
-        for (other_name, (other_node, other)) in homes.iter() {
-            if other_name == name || other_node != node {
-                continue;
+        let on_node = || homes.iter().filter(|(_, (other, _))| other == node).map(|(name, (_, home))| (name, home));
+        let mut staying = Vec::new();
+        for (other_name, other) in on_node().filter(|(_, other)| other.kind == HomeKind::Written) {
+            if !is_within(&other.path, &home.path) {
+                staying.push(other);
+            } else if other_name != name {
+                dependents.writers.push(other_name.clone());
             }
-            let is_inside = is_within(&other.path, &home.path);
-            match other.kind {
-                HomeKind::Written if is_inside => dependents.writers.push(other_name.clone()),
-                HomeKind::Read if is_inside || is_within(&home.path, &other.path) => {
-                    dependents.readers.push(other_name.clone());
-                }
-                HomeKind::Written | HomeKind::Read | HomeKind::Shared => {}
+        }
+
+        for (reader_name, reader) in on_node().filter(|(_, other)| other.kind == HomeKind::Read) {
+            let reads_others = staying.iter().any(|other| is_within(&other.path, &reader.path));
+            if is_within(&reader.path, &home.path) || (is_within(&home.path, &reader.path) && !reads_others) {
+                dependents.readers.push(reader_name.clone());
             }
         }
         dependents

@@ -3,13 +3,14 @@
 use alloc::rc::Rc;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use super::index::PathIndex;
 use crate::hash;
 use crate::id::NodeId;
 use crate::intent::Feature;
 use crate::intent::model::home::{Home, HomeKind};
-use crate::intent::model::service::mounts::{MountClass, has_template, normalised};
+use crate::intent::model::service::mounts::{MountClass, components, has_template, normalised};
 use crate::intent::model::service::{Mode, Service};
 use crate::plan::{StateRef, attempts, inputs};
 use crate::reports::attempts::Attempts;
@@ -80,10 +81,12 @@ pub(super) fn slots<'a>(cluster: StateRef<'a>, written: &PathIndex) -> Vec<OpenS
         }
     }
 
-    // Slots that cannot choose come first, so that the others can follow them. Readers follow everyone.
+    // Slots with little choice come first, so that the others can follow them. Readers follow everyone, and the writer
+    // of a directory follows the writers below it.
     slots.sort_by_key(|slot| {
         let reads = slot.paths.iter().any(|path| path.home.kind == HomeKind::Read);
-        (slot.running_on.is_none(), reads, slot.tied_to.is_none(), slot.suitable.len())
+        let depth = slot.paths.iter().map(|path| components(&path.path).count()).max();
+        (slot.running_on.is_none(), reads, slot.tied_to.is_none(), slot.suitable.len(), Reverse(depth))
     });
     slots
 }
@@ -153,8 +156,8 @@ fn open_path(
     let has_home = |slot| cluster.intent.claims().find(spec, slot, HomeKind::Written, &path).is_some();
     let may_write = kind == HomeKind::Read || is_running || has_own_files || slot.is_none_or(|slot| slot == 1);
 
-    // A service whose second slot has a home has had several replicas since before homes existed.
-    let writer = if may_write || has_home(Some(2)) {
+    // A service that has had several writers since before homes existed may continue.
+    let writer = if may_write || has_home(Some(2)) || has_written(cluster, service, number, &path) {
         Writer::Allowed
     } else if has_home(Some(1)) {
         Writer::Second
@@ -172,15 +175,19 @@ fn suitable_nodes(cluster: StateRef<'_>, service: &Service) -> Rc<[NodeId]> {
     nodes.filter(|node| node.suits(&spec)).map(|node| node.id).collect()
 }
 
+/// Returns `true` if any node still knows a finished task of a slot that has mounted a path.
+fn has_written(cluster: StateRef<'_>, service: &Service, slot: u32, path: &str) -> bool {
+    let mut tasks = cluster.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, slot..=slot));
+    tasks.any(|task| {
+        let spec = service.spec_of(task.revision).filter(|_| task.state.is_final() && task.may_have_run());
+        spec.is_some_and(|spec| spec.task.container.host_path(path).is_some_and(|mount| !mount.read_only))
+    })
+}
+
 /// Returns a node that is up, and on which a task of a slot has mounted a path. The assigned node is preferred.
 fn running_node(cluster: StateRef<'_>, service: &Service, slot: u32, path: &str) -> Option<NodeId> {
-    let mounts_path = |revision| {
-        let spec = service.spec_of(revision).unwrap_or(&service.spec);
-        spec.task.container.classified().any(|(_, class)| match class {
-            MountClass::HostPath(mounted) | MountClass::HostFiles(mounted) => normalised(mounted) == path,
-            _ => false,
-        })
-    };
+    let mounts_path =
+        |revision| service.spec_of(revision).unwrap_or(&service.spec).task.container.host_path(path).is_some();
 
     let mut nodes = Vec::new();
     for (node, report) in cluster.reports.iter().filter(|(node, _)| cluster.membership.is_up(node)) {
@@ -211,7 +218,7 @@ impl<'a> Writers<'a> {
         for slot in slots {
             let index = if slot.running_on.is_some() { &mut writers.running } else { &mut writers.new };
             for path in slot.paths.iter().filter(|path| path.writer == Writer::Allowed) {
-                index.insert(&path.path, &slot.service.spec.name, slot.running_on.unwrap_or(slot.assigned));
+                index.insert(&path.home, slot.running_on.unwrap_or(slot.assigned));
             }
         }
         writers
@@ -231,7 +238,7 @@ impl<'a> Writers<'a> {
 
         let path = normalised(path);
         let nodes = |index: &PathIndex| -> Vec<NodeId> {
-            index.related(&path).filter(|(writer, _)| *writer != spec.name).map(|(_, node)| *node).collect()
+            index.related(&path).filter(|writer| writer.service != spec.name).map(|writer| writer.node).collect()
         };
         if !nodes(&self.new).is_empty() {
             return true;

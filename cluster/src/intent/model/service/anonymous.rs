@@ -6,6 +6,7 @@
 
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::vec::Vec;
 use core::fmt::Write;
 
 use super::container::{MountSource, VolumeName};
@@ -34,6 +35,33 @@ pub fn owner(volume: &VolumeName) -> Option<(Name, u32)> {
         return None;
     }
     Some((Name::new(service).ok()?, slot.parse().ok()?))
+}
+
+/// Returns the target at which an anonymous volume is mounted, or `None` if the name was too long to keep it.
+pub fn target(volume: &VolumeName) -> Option<String> {
+    let mut path = Vec::new();
+    for component in volume.as_str().split('.').skip(3) {
+        let mut pieces = component.split('_');
+        path.push(b'/');
+        path.extend(pieces.next()?.bytes());
+        for piece in pieces {
+            let (byte, rest) = piece.split_at_checked(2)?;
+            path.push(u8::from_str_radix(byte, 16).ok()?);
+            path.extend(rest.bytes());
+        }
+    }
+    String::from_utf8(path).ok()
+}
+
+/// Returns an id that starts like the id in a volume's name and ends like `new`. A restored service thereby mounts its
+/// earlier volumes, but is not mistaken for the earlier service, whose tasks and records may still exist.
+pub(crate) fn id_with_volume(volume: &VolumeName, new: &ServiceId) -> Option<ServiceId> {
+    let start = volume.as_str().split('.').nth(2)?;
+    let with_end = |end: &str| crate::id::parse(&format!("{start}{end}"));
+
+    // Not every number with that many digits fits into an id.
+    let new = new.to_string();
+    with_end(&new[ID_CHARS..]).or_else(|| with_end(&"0".repeat(new.len() - ID_CHARS))).map(ServiceId)
 }
 
 fn prefix(service: &Name, id: &ServiceId, slot: u32) -> String {
@@ -124,6 +152,21 @@ mod tests {
         assert_eq!(name("/var/lib/my.sql/").as_str(), format!("shop_db.1.{}.var.lib.my_2esql", &id[..8]));
         assert_eq!(owner(&name("/data")), Some((Name::new("shop_db").unwrap(), 1)));
         assert_eq!(owner(&VolumeName::new("data.1").unwrap()), None);
+    }
+
+    #[test]
+    fn name_shows_the_target_unless_it_is_too_long() {
+        for path in ["/data", "/var/lib/my.sql", "/a__b/é c"] {
+            assert_eq!(target(&name(path)).as_deref(), Some(path));
+        }
+        assert_eq!(target(&name(&"/long".repeat(60))), None);
+    }
+
+    #[test]
+    fn restored_service_has_a_new_id_and_the_same_volumes() {
+        let id = id_with_volume(&name("/data"), &ServiceId([9; 16])).unwrap();
+        assert_ne!(id, ServiceId([7; 16]));
+        assert_eq!(volume_name(&Name::new("shop_db").unwrap(), &id, 1, "/data"), name("/data"));
     }
 
     #[test]

@@ -71,6 +71,14 @@ impl ContainerOptions {
         self.mounts.iter().map(|mount| (mount, self.classify(mount)))
     }
 
+    /// Returns a mount of a normalised host path that is data, or that may be the data of another service.
+    pub(crate) fn host_path(&self, path: &str) -> Option<&Mount> {
+        self.mounts.iter().find(|mount| match self.classify(mount) {
+            MountClass::HostPath(mounted) | MountClass::HostFiles(mounted) => normalised(mounted) == path,
+            _ => false,
+        })
+    }
+
     fn classify_volume<'a>(&'a self, mount: &'a Mount, name: &'a VolumeName) -> MountClass<'a> {
         let options = self.volume_options.get(name);
         if options.is_none() && self.driver_of(name).is_none() {
