@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 
 use crate::support::hosts::Hosts;
-use crate::support::shell::load_image_with_volume;
+use crate::support::shell::{load_image_with_volume, wait_for_output};
 use crate::support::{rows, until};
 
 pub(super) fn image_volume_outlives_its_tasks(hosts: &mut Hosts) -> Result<()> {
@@ -58,6 +58,9 @@ pub(super) fn only_an_untouched_volume_is_filled_again(hosts: &mut Hosts) -> Res
         // On another node, the volume would be new for that reason alone.
         rows::create(first, name, "--constraint node.hostname==node2 store:1")?;
     }
+    // The command omits the note if a busy node answers too late, so it is repeated.
+    let note = "note: once assets writes to the anonymous volume at /data, it waits for node node2;";
+    wait_for_output(first, "shoal service scale assets=1", &[note])?;
     rows::write(first, "blog.1", "post")?;
 
     for (name, expected) in [("assets", "second"), ("blog", "first")] {
