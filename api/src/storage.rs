@@ -92,6 +92,8 @@ pub struct DrainStatus {
     pub blocked: Vec<BlockedService>,
     /// The services on other nodes that stop if this node shuts down, because the others then lack a majority.
     pub needed_by: Vec<String>,
+    /// Before format 19, describes each task that moves away from its data in a host path.
+    pub left_behind: Vec<String>,
     /// The slots that still have a task on the node, such as `web.1`.
     pub running: Vec<String>,
     /// The slots that have left the node and do not run on their new node yet.

@@ -25,8 +25,8 @@ use super::service::labels;
 pub enum VolumeCommand {
     /// List the volumes of the cluster with their nodes, sizes, services and other copies.
     ///
-    /// The list also has the homes, with the driver `host`. A home records the node on which a service has its files in
-    /// a host path.
+    /// The list also has the homes, with the driver `host`. A home records the node on which a service has its files
+    /// in a host path.
     ///
     /// With --quiet or --format, only this node's volumes and the shares are listed, unless you add --cluster or
     /// the template uses .Node, .Size, .Services, .Copies or .HostPath.
@@ -99,8 +99,8 @@ pub enum VolumeCommand {
     Rm(remove::RemoveArgs),
     /// Remove the volumes on this node that no service mounts.
     ///
-    /// This includes the anonymous volumes of removed services, and those that a replica has left behind. Homes and old
-    /// copies of volumes are kept. Remove them with `shoal volume rm`.
+    /// This includes the anonymous volumes of removed services, and those that a replica has left behind. Homes and
+    /// old copies of volumes are kept. Remove them with `shoal volume rm`.
     Prune {
         /// Also remove named volumes.
         #[arg(short, long)]

@@ -1,7 +1,7 @@
 //! Claims the anonymous volumes that this node's tasks have changed.
 //!
-//! Only the slot of a service with one replica is tied to such a volume. Several replicas are interchangeable, so their
-//! volumes only keep them from being rebalanced. See `docs/internals/placement.md#anonymous-volumes`.
+//! Only the slot of a service with one replica is tied to such a volume. Several replicas are interchangeable, so
+//! their volumes only keep them from being rebalanced. See `docs/internals/placement.md#anonymous-volumes`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
 //! Handles tasks with data whose health check has failed too often before it has ever passed.
 //!
-//! Such a task is *overdue*. It keeps running, because it may be importing data, and a second task would take a partial
-//! import for a complete one. It stays in the starting state, so it gets no traffic until its check passes.
+//! Such a task is *overdue*. It keeps running, because it may be importing data, and a second task would take a
+//! partial import for a complete one. It stays in the starting state, so it gets no traffic until its check passes.
 
 use alloc::vec::Vec;
 

@@ -107,8 +107,8 @@ pub enum CommandError {
     )]
     VolumeElsewhere { volume: VolumeName, node: NodeId },
     #[error(
-        "volume {} is on node {} and volume {} is on node {}, so no node can run these tasks: mount \
-         only volumes that are on the same node",
+        "volume {} is on node {} and volume {} is on node {}, so no node can run these tasks: bring them together \
+         with `shoal volume move`, or give up one whose node is lost with `shoal volume rm --force`",
         .one.0, .one.1, .other.0, .other.1
     )]
     VolumesApart { one: (VolumeName, NodeId), other: (VolumeName, NodeId) },

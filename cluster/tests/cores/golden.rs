@@ -842,7 +842,7 @@ fn data_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value home kinds", wire::encode(&[Written, Read, Shared])),
         ("value path states", wire::encode(&states)),
         ("value data waits", wire::encode(&[Wait::Turn, Wait::Home, Wait::SecondWriter])),
-        ("names of homes and anonymous volumes", names.each_ref().map(VolumeName::as_str).join(" ").into_bytes()),
+        ("value names of homes and anonymous volumes", names.each_ref().map(VolumeName::as_str).join(" ").into_bytes()),
     ]
 }
 

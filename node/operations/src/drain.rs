@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_api::escape;
 use shoal_api::storage::{BlockedService, DrainStatus};
+use shoal_cluster::intent::model::home::FORMAT_WITH_HOMES;
 use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::intent::model::service::{Mode, Service};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::Inputs;
@@ -30,6 +33,7 @@ pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, Join
     if waiting.any(|blocked| !blocked.volumes.is_empty()) {
         warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
     }
+    warnings.extend(status.left_behind);
     Ok(warnings)
 }
 
@@ -75,6 +79,7 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
         drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
         blocked: blocked(views, &forecast, id, &affected),
         needed_by: needed_by(views, &forecast, id),
+        left_behind: left_behind(views, &forecast, id, &live),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
         images: copies::moving(views, &id),
@@ -127,6 +132,32 @@ fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<S
         });
     }
     blocked
+}
+
+/// Describes the slots that move away from a host path, which happens only before the cluster has homes.
+fn left_behind(views: &Views, forecast: &Forecast, id: NodeId, live: &BTreeSet<Slot>) -> Vec<String> {
+    let mut described = Vec::new();
+    if views.upgrade.in_force >= FORMAT_WITH_HOMES {
+        return described;
+    }
+
+    let after = forecast.after.assignments();
+    let node = node_name(views, &id);
+    for service in replicated(views).filter(|service| service.spec.stays_with_data()) {
+        for slot in live.range((service.id, 0)..=(service.id, u32::MAX)).filter(|slot| after.get(slot).is_some()) {
+            for (_, class) in views.effective(service).1.container.classified() {
+                if let MountClass::HostPath(path) = class {
+                    described.push(format!(
+                        "{} moves, but its data in {} stays on {node}: to prevent this, first run \
+                         `shoal upgrade --finish`",
+                        slot_name(views, slot),
+                        escape::line(path)
+                    ));
+                }
+            }
+        }
+    }
+    described
 }
 
 /// Returns the running services that stop if the drained node `id` shuts down.

@@ -146,7 +146,8 @@ fn succeeds(model: &Model, successor: &Container, stopped: &Container) -> bool {
     successor.slot == stopped.slot && is_known_to_clients && !successor.is_rival
 }
 
-/// Returns `true` if a new container duplicates a task that must stay, because its machine is silent only for a moment.
+/// Returns `true` if a new container duplicates a task that must stay, because its machine is silent only for a
+/// moment.
 pub(super) fn is_rival(model: &Model, created: &Container) -> bool {
     let staying = model.machines.side(created.node) - evacuated(model, model.machines.requests(created.node));
     model.working(created.service, staying).any(|other| {

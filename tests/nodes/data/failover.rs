@@ -48,8 +48,8 @@ pub(super) fn single_replica_waits_for_its_node(hosts: &mut Hosts) -> Result<()>
     first.ok("service rm queue cache ledger").map(drop)
 }
 
-/// The node stays off, so a service that is tied to it fails this test. The times depend on the machine's load, and are
-/// only printed.
+/// The node stays off, so a service that is tied to it fails this test. The times depend on the machine's load, and
+/// are only printed.
 pub(super) fn services_without_local_data_fail_over(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let read_only = format!("{},readonly box:1", rows::host_directory(hosts, "site")?);

@@ -88,7 +88,8 @@ fn deploy_writers(world: &mut World) -> Result<()> {
     world.terminal_of(world.last).ask(&create)?;
     world.wait_for_agreement(FIRST);
 
-    // Beside a node of the previous release, only a constraint keeps a writer with its host path or its image's volume.
+    // Beside a node of the previous release, only a constraint keeps a writer with its host path or its image's
+    // volume.
     world.has_writers_on_last = world.machines.host(world.last).program == world.program;
     let home = if world.has_writers_on_last { world.last } else { FIRST };
 

@@ -36,7 +36,8 @@ pub(super) fn wait_for_claim(world: &World) {
     }
 }
 
-/// Copies the host directory from the last machine to the first, which shoal never does, and sends its writer after it.
+/// Copies the host directory from the last machine to the first, which shoal never does, and sends its writer after
+/// it.
 pub(super) fn move_directory(world: &mut World) -> Result<()> {
     let [from, to] = [world.last, FIRST].map(|machine| world.machines.host_directory(machine).join(OWN_DIRECTORY));
     for entry in fs::read_dir(from)? {

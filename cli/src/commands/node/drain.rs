@@ -44,6 +44,9 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     for blocked in waiting(&status.blocked) {
         output.note(&format!("While {} is drained, {}", status.node, blocked.describe()));
     }
+    for warning in &status.left_behind {
+        output.warning(warning);
+    }
 
     if let Some(risk) = majority_risk(&status)
         && !args.force

@@ -689,7 +689,7 @@ mod tests {
     #[test]
     fn overdue_task_is_explained_but_not_replaced() {
         let starting = task(TaskState::STARTING, TaskState::RUNNING, TaskSpec::default(), "unhealthy");
-        let tasks = [with_label(starting, CONDITION_LABEL, "overdue")];
+        let mut tasks = [with_label(starting, CONDITION_LABEL, "overdue")];
         let mut service = service(1);
         let waiting = Progress::of(&service, &tasks);
         assert_eq!(waiting.line(), "overall progress: 0 out of 1 tasks (last failure: unhealthy)");
@@ -697,6 +697,7 @@ mod tests {
 
         let template = service.spec.as_mut().unwrap().task_template.as_mut().unwrap();
         template.restart_policy.get_or_insert_default().condition = Some(RestartCondition::NONE);
+        tasks[0].spec = Some(template.clone());
         let ended = Progress::of(&service, &tasks);
         assert!(ended.is_too_late && !ended.needs_forced_update);
     }

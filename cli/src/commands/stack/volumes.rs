@@ -39,10 +39,16 @@ pub(super) async fn place(
     match client.place_stack_volumes(name, service, &mounters(stack)).await {
         // The check has warned about an earlier release.
         Ok(None) | Err(ClientError::NeedsNewerNode) => {}
+        // An earlier release denies a deploy key every route that it does not know.
+        Err(error) if error.is_status(403) && is_unknown_to_node(name, client).await => {}
         Ok(Some(stored)) => output.stored(&stored),
         Err(error) => return Err(error).context(format!("cannot place the volumes of the service {service}")),
     }
     Ok(())
+}
+
+async fn is_unknown_to_node(name: &str, client: &Client) -> bool {
+    client.validate_stack_volumes(name, &[]).await.is_err_and(|error| error.is_status(403))
 }
 
 /// Returns the services that mount named volumes, without their variables, which can make a request too large.

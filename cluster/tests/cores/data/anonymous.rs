@@ -1,13 +1,18 @@
 //! Tests when an anonymous volume ties its slot to a node.
 
+use std::assert_matches;
 use std::time::Duration;
 
+use shoal_cluster::intent::model::deployment::Deployment;
+use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::{ServiceSpec, anonymous};
 use shoal_cluster::intent::model::update::UpdateOrder;
+use shoal_cluster::{Command, CommandError};
 
 use super::{
-    NOWHERE, allow_moves, deploy, manager, nodes_of, power_off, power_on, remove, service, starts, try_update, update,
+    NOWHERE, allow_moves, deploy, manager, nodes_of, power_off, power_on, remove, run, service, starts, try_update,
+    update,
 };
 use crate::support::releases::{MINUTE, set_release};
 use crate::support::{World, node_id, spec};
@@ -108,6 +113,29 @@ fn new_named_volume_is_created_next_to_the_changed_volume() {
 
     power_on(&mut world, node);
     assert_eq!((nodes_of(&world, "db"), world.views(0).volumes[&name]), (vec![node], node_id(node)));
+}
+
+#[test]
+fn named_volume_of_another_node_cannot_hide_the_changed_volume() {
+    let (mut world, node) = running(1, true);
+    let name = VolumeName::new("data").unwrap();
+    run(&mut world, Command::PlaceVolume { name: name.clone(), node: node_id((node + 1) % 3) });
+
+    let refused = try_update(&mut world, "db", |spec| spec.task.container.mounts.push(Mount::volume(name)));
+    assert_matches!(refused, Err(CommandError::VolumesApart { .. }));
+}
+
+#[test]
+fn stack_rollback_returns_a_removed_service_to_its_volume() {
+    let (mut world, node) = waiting();
+    let deployment = Deployment { stack: ObjectName::new("shop").unwrap(), id: 1 };
+    let command = Box::new(Command::RemoveService(service(&world, "db").id));
+    run(&mut world, Command::InDeployment { deployment: deployment.clone(), command });
+
+    run(&mut world, Command::RollbackStack(deployment));
+    assert_eq!(nodes_of(&world, "db"), NOWHERE);
+    power_on(&mut world, node);
+    assert_eq!((nodes_of(&world, "db"), claimed(&world)), (vec![node], 1));
 }
 
 #[test]

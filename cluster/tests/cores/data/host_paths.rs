@@ -31,7 +31,8 @@ fn with_files_on(node: usize) -> World {
     world
 }
 
-/// Returns a cluster in which `db` has its home on node 2. The disks now point to node 1, so only the home can keep it.
+/// Returns a cluster in which `db` has its home on node 2. The disks now point to node 1, so only the home can keep
+/// it.
 fn with_home() -> World {
     let mut world = with_files_on(2);
     deploy(&mut world, writer("db", 1, PATH));

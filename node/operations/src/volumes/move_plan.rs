@@ -334,6 +334,7 @@ mod tests {
         for replicas in [1, 0] {
             let mut views = cluster();
             views.services[0].spec.replicas = replicas;
+            views.services[0].spec.task.container.mounts[0].target = "/named".to_owned();
             let anonymous = volume_of(&views.services[0], 1);
             views.volumes.insert(anonymous.clone(), node(1));
 

@@ -5,7 +5,7 @@
 //! | Not data | `NotData`, an unchanged `Anonymous` | Moves freely | Is replaced at once |
 //! | An object of the host | `HostObject`, `HostFiles` | Is not rebalanced | Is replaced where the object exists |
 //! | Local data | `Volume`, a changed `Anonymous`, `HostPath` | Stays with its data | Waits |
-//! | Shared data | `Share`, `HostPath` on a network file system | Stops before it moves | Is replaced after the lease |
+//! | Shared data | `Share`, `HostPath` on a network file system | Stops before it moves | Is replaced later |
 //!
 //! Only a node can tell whether an anonymous volume has changed, and which file system has a host path. It records
 //! that in a [claim](crate::intent::model::claims). See `docs/internals/placement.md#volumes`.

@@ -1,6 +1,7 @@
 //! Gives a one-off container the mounts of a service's first slot, if this node has their data.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use shoal_api::paths::clean;
 use shoal_cluster::intent::model::home::HomeKind;
@@ -100,9 +101,9 @@ fn check_location(
             // The container would fill a volume on this node, and the service might then start on another node.
             None => return Err(MissingData::Unplaced { service: name, volume: volume.clone() }),
         },
-        MountClass::HostPath(_) | MountClass::HostFiles(_) => match claims.home(&service.spec, SLOT, class) {
+        MountClass::HostPath(path) | MountClass::HostFiles(path) => match claims.home(&service.spec, SLOT, class) {
             Some((_, node, home)) if home.kind != HomeKind::Shared && service.spec.stays_with_data() => Some(node),
-            home => with_task.or(home.map(|(_, node, _)| node)),
+            home => with_task.or(home.map(|(_, node, _)| node)).or_else(|| node_of_writer(views, own, path)),
         },
         MountClass::NotData | MountClass::HostObject | MountClass::Anonymous | MountClass::Share(_) => None,
     };
@@ -114,6 +115,14 @@ fn check_location(
         }
         Some(_) | None => Ok(()),
     }
+}
+
+/// Returns a node on which a service writes to a path, or above or below it. The node `own` is preferred.
+fn node_of_writer(views: &Views, own: NodeId, path: &str) -> Option<NodeId> {
+    let path = Path::new(path);
+    let written = views.homes.values().filter(|(_, home)| home.kind == HomeKind::Written);
+    let related = written.filter(|(_, home)| path.starts_with(&home.path) || Path::new(&home.path).starts_with(path));
+    related.map(|(node, _)| *node).min_by_key(|node| *node != own)
 }
 
 /// Adds one mount of a task to a request.

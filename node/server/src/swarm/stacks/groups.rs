@@ -186,6 +186,21 @@ impl<'a> Group<'a> {
             return self.describe_split(views, &stored);
         }
 
+        // The service would follow the group's volumes, and leave its own data behind.
+        for spec in self.services.iter().filter(|spec| deployed(views, spec).is_none()) {
+            if let Some(node) = tie(views, spec)
+                && let Some((holder, names)) = stored.iter().find(|(holder, _)| **holder != node)
+            {
+                let (name, from, to) = (names.first()?, node_name(views, holder), node_name(views, &node));
+                return Some(format!(
+                    "{}, but {} has data on {to} and {name} is on {from}: run `shoal volume move {name} {to}`, and \
+                     deploy again",
+                    self.describe(),
+                    spec.name
+                ));
+            }
+        }
+
         let is_free = stored.is_empty() && self.services.iter().all(|spec| tie(views, spec).is_none());
         if is_free && self.services.len() > 1 && suitable_nodes(views, &self.services).is_empty() {
             return Some(format!(
@@ -257,7 +272,8 @@ impl<'a> Group<'a> {
         }
         let Some(node) = node.or_else(|| choose_node(views, &makers, &suitable)) else { return Decision::Nothing };
 
-        // A new volume must stay unassigned if the core creates it, because it may inherit an anonymous volume's files.
+        // A new volume must stay unassigned if the core creates it, because it may inherit an anonymous volume's
+        // files.
         let (following, free): (Vec<&ServiceSpec>, Vec<&ServiceSpec>) =
             makers.into_iter().chain([next]).partition(|spec| follows_own_data(views, spec));
         let left_to_core: BTreeSet<&VolumeName> = following.into_iter().flat_map(common_volumes).collect();

@@ -46,7 +46,8 @@ impl Example {
 
     fn deploy_first(&mut self, count: usize) {
         let numbered = (1..).zip(&self.specs[..count]);
-        let services: Vec<_> = numbered.map(|(id, spec)| new_service(ServiceId([id; 16]), spec.clone())).collect();
+        let mut services: Vec<_> = numbered.map(|(id, spec)| new_service(ServiceId([id; 16]), spec.clone())).collect();
+        services.sort_by_key(|service| service.spec.name.clone());
         self.views.services = services.into();
     }
 
@@ -75,14 +76,14 @@ impl Example {
 
 #[test]
 fn only_local_volumes_of_placed_services_connect() {
-    let mut agent = mounting("agent", &["a", "d"]);
+    let mut agent = mounting("agent", &["va", "vd"]);
     agent.mode = Mode::Global;
     let mut specs = vec![
-        mounting("one", &["a", "share"]),
-        mounting("two", &["b"]),
-        mounting("apart", &["d", "share"]),
-        mounting("three", &["b", "c"]),
-        mounting("bridge", &["c", "a"]),
+        mounting("one", &["va", "share"]),
+        mounting("two", &["vb"]),
+        mounting("apart", &["vd", "share"]),
+        mounting("three", &["vb", "vc"]),
+        mounting("bridge", &["vc", "va"]),
         mounting("stateless", &[]),
         agent,
     ];
@@ -93,8 +94,8 @@ fn only_local_volumes_of_placed_services_connect() {
 
     let described: Vec<String> = of(&specs).iter().map(Group::describe).collect();
     let expected = [
-        "apart must run on one node with the volumes d",
-        "bridge, one, three, two must run on one node with the volumes a, b, c",
+        "apart must run on one node with the volumes vd",
+        "bridge, one, three, two must run on one node with the volumes va, vb, vc",
     ];
     assert_eq!(described, expected);
 }
