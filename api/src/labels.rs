@@ -89,6 +89,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.like", place: Place::Container, needs: None },
     Known { name: "shoal.stack.rerun", place: Place::Service, needs: None },
     Known { name: "shoal.copy-of", place: Place::Volume, needs: None },
+    Known { name: "shoal.slot-volume", place: Place::Volume, needs: None },
 ];
 
 impl Place {

@@ -318,13 +318,15 @@ fn stop_after(
 /// Running containers are adopted, exits that were not reported yet are reported, and other finished tasks return
 /// to the history of their slots. Containers that never started are removed.
 async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken> {
+    // With a second list, a task that exits in between would never release its anonymous volumes.
+    let containers = executor.runtime.list();
     // This comes first, because removing a task of an earlier release also removes its anonymous volumes.
-    anonymous::recover(executor).await;
+    anonymous::recover(executor, &containers).await;
 
     let mut already_stopping = BTreeSet::new();
     let mut orders = Vec::new();
     let mut finished = Vec::new();
-    for container in executor.runtime.list() {
+    for container in containers {
         match (&container.state, order_of(&container)) {
             (ContainerState::Running { pid }, Some(order)) => {
                 if container.exit_acknowledged {
@@ -510,6 +512,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     register_dns_clients(executor, order);
     let dns = executor.views.borrow().routes.own.node();
 
+    anonymous::keep_nested(executor, order);
     let of_slot = anonymous::mounts(&executor.views.borrow(), order);
     volumes::create(executor, order, &of_slot).await.map_err(|error| (None, error))?;
     // The files must stay mounted until the container has bind-mounted them.

@@ -300,10 +300,7 @@ impl Volumes {
 
     /// Returns `false` only if a volume is known to be missing or empty, because that lets it be replaced or removed.
     pub fn has_contents(&self, name: &VolumeName) -> bool {
-        match fs::read_dir(self.path(name.as_str())) {
-            Ok(mut entries) => entries.next().is_some(),
-            Err(error) => error.kind() != io::ErrorKind::NotFound,
-        }
+        has_entries(&self.path(name.as_str()))
     }
 
     /// Returns `true` if a volume is on a mount of its own, so that [`Self::exchange`] cannot replace its contents.
@@ -363,10 +360,20 @@ impl Volumes {
         self.directory.join(ANONYMOUS).join(task.to_string()).join(number.to_string())
     }
 
-    /// Removes a task's anonymous volumes.
+    /// Removes a task's anonymous volumes. A volume of its slot to which it has written is kept as an old copy.
     pub fn remove_of_task(&self, task: &TaskId) -> Result<(), VolumeError> {
+        self.remove_task_directory(&task.to_string())
+    }
+
+    fn remove_task_directory(&self, task: &str) -> Result<(), VolumeError> {
         let failed = |source| VolumeError::Io { doing: "remove", name: format!("of task {task}"), source };
-        let discarded = discard(&self.directory.join(ANONYMOUS).join(task.to_string())).map_err(failed)?;
+        let directory = self.directory.join(ANONYMOUS).join(task);
+        // A partly deleted volume would count as changed.
+        if !task.starts_with(DISCARDED) {
+            self.keep_changed_in(&directory)?;
+        }
+
+        let discarded = discard(&directory).map_err(failed)?;
         discarded.map_or(Ok(()), |path| remove_tree(&path)).map_err(failed)
     }
 
@@ -375,7 +382,7 @@ impl Volumes {
         let kept: Vec<String> = tasks.iter().map(TaskId::to_string).collect();
         for entry in fs::read_dir(self.directory.join(ANONYMOUS)).into_iter().flatten().flatten() {
             if kept.iter().all(|task| entry.file_name() != task.as_str())
-                && let Err(error) = remove_tree(&entry.path())
+                && let Err(error) = self.remove_task_directory(&entry.file_name().to_string_lossy())
             {
                 tracing::warn!(path = %entry.path().display(), %error, "cannot remove the volumes of an old task");
             }
@@ -428,6 +435,14 @@ impl Volumes {
             Ok(serde_json::from_reader(BufReader::new(file.take(METADATA_BYTES_MAX)))?)
         };
         read().unwrap_or_else(|error| About { is_damaged: error.kind() != io::ErrorKind::NotFound, ..About::default() })
+    }
+}
+
+/// Returns `false` only if a directory is known to be missing or empty.
+fn has_entries(directory: &Path) -> bool {
+    match fs::read_dir(directory) {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
 

@@ -11,16 +11,15 @@ use shoal_cluster::intent::model::service::anonymous;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::{TaskId, TaskOrder, Views};
-use shoal_containers::ContainerState;
+use shoal_containers::{ContainerState, ContainerStatus};
 use shoal_sys::error_chain::chain;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{Executor, order_of};
-use crate::volumes::anonymous::Readiness;
 use crate::volumes::anonymous::inheritance::{Sources, path_below};
 use crate::volumes::anonymous::recovery::{FoundTask, SlotMount};
-use crate::volumes::local::ANONYMOUS_LABEL;
+use crate::volumes::anonymous::{Readiness, SLOT_VOLUME_LABEL};
 use crate::volumes::{VolumeError, Volumes};
 
 /// The shortest time between two reviews of a running task's unchanged volumes.
@@ -43,12 +42,44 @@ pub(super) fn mounts(views: &Views, order: &TaskOrder) -> Vec<SlotMount> {
     for (number, (mount, class)) in order.spec.container.classified().enumerate() {
         if let (MountClass::Anonymous, MountSource::Volume { labels, .. }) = (class, &mount.source) {
             let mut labels = labels.clone();
-            labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
+            labels.insert(SLOT_VOLUME_LABEL.to_owned(), String::new());
             labels.extend(stack.map(|stack| (STACK_LABEL.to_owned(), stack.clone())));
             mounts.push(SlotMount { number, name: name_at(order, mount), target: mount.target.clone(), labels });
         }
     }
     mounts
+}
+
+/// Keeps mounting the slot's changed volumes that are inside an anonymous volume of a task. Otherwise an image whose
+/// `VOLUME` has moved up would start empty. The mounts are added to the order, where a later daemon finds them.
+pub(super) fn keep_nested(executor: &Executor, order: &mut TaskOrder) {
+    let mut changed = executor.volumes.known_anonymous();
+    changed.retain(|name| !executor.volumes.anonymous.is_unchanged(name));
+    changed.extend(claimed_here(executor));
+
+    // The other mounts keep their numbers, and the runtime mounts outer paths first.
+    let nested = nested_mounts(order, &changed);
+    order.spec.container.mounts.extend(nested);
+}
+
+fn nested_mounts(order: &TaskOrder, volumes: &BTreeSet<VolumeName>) -> Vec<Mount> {
+    let mut nested = Vec::new();
+    for name in volumes {
+        let Some(target) = anonymous::target(name) else { continue };
+        let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+        let mount = Mount { target, read_only: false, source };
+
+        let path = Path::new(&mount.target);
+        let all = order.spec.container.classified();
+        let outer: Vec<_> = all.filter(|(other, _)| path.starts_with(&other.target)).collect();
+        let is_free = outer
+            .iter()
+            .all(|(other, class)| matches!(class, MountClass::Anonymous) && Path::new(&other.target) != path);
+        if !outer.is_empty() && is_free && name_at(order, &mount) == *name {
+            nested.push(mount);
+        }
+    }
+    nested
 }
 
 fn name_at(order: &TaskOrder, mount: &Mount) -> VolumeName {
@@ -74,24 +105,30 @@ async fn in_turn<T: Send + 'static>(
 }
 
 /// Finds the volumes of the previous daemon's tasks, and publishes those that have changed.
-pub(super) async fn recover(executor: &Executor) {
+pub(super) async fn recover(executor: &Executor, containers: &[ContainerStatus]) {
     let views = Arc::clone(&executor.views.borrow());
     let mut tasks = Vec::new();
-    for container in executor.runtime.list() {
-        let Some(order) = order_of(&container) else { continue };
+    for container in containers {
+        let Some(order) = order_of(container) else { continue };
         let since_ms = match &container.state {
             ContainerState::Running { .. } => container.started_at_ms,
             ContainerState::Exited(exit) => exit.finished_at_ms,
             ContainerState::Created { .. } => continue,
+        };
+        let mounts = mounts(&views, &order);
+        // Without the layers, every file counts as a change.
+        let layers = if mounts.is_empty() {
+            Vec::new()
+        } else {
+            executor.runtime.spec(&container.id).map_or_default(|spec| spec.layers)
         };
         tasks.push(FoundTask {
             id: order.id,
             slot: (order.service, order.slot),
             is_running: matches!(container.state, ContainerState::Running { .. }),
             since_ms,
-            // Without the layers, every file counts as a change.
-            layers: executor.runtime.spec(&container.id).map_or_default(|spec| spec.layers),
-            mounts: mounts(&views, &order),
+            layers,
+            mounts,
         });
     }
 
@@ -145,14 +182,21 @@ pub(super) async fn seal(executor: &Executor, mounts: &[SlotMount]) -> Result<()
 /// Publishes the changes that a running task makes to its volumes.
 pub(super) async fn watch(executor: &Executor, task: TaskId) -> Infallible {
     let slot_volumes = &executor.volumes.anonymous;
-    let mut names = slot_volumes.of_task(task);
+    let names = slot_volumes.of_task(task);
+    if names.is_empty() {
+        return std::future::pending().await;
+    }
+
     let mut pause = REVIEW_INTERVAL;
-    while !names.is_empty() {
+    loop {
         sleep(pause).await;
-        names.retain(|name| slot_volumes.is_unchanged(name));
 
         let mut spent = Duration::ZERO;
         for name in &names {
+            // A changed volume may be a successor's, and the task gets its own volume back if that successor fails.
+            if !slot_volumes.is_unchanged(name) {
+                continue;
+            }
             let reviewed = in_turn(executor, name, |volumes, name, views| {
                 let started = Instant::now();
                 volumes.review_anonymous(name, views);
@@ -162,7 +206,6 @@ pub(super) async fn watch(executor: &Executor, task: TaskId) -> Infallible {
         }
         pause = REVIEW_INTERVAL.max(spent * PAUSE_FACTOR);
     }
-    std::future::pending().await
 }
 
 /// Ends a task's use of its volumes. This precedes the report of its exit, so that the core knows of a last change.
@@ -185,14 +228,18 @@ pub(super) async fn inherit(executor: &Executor, order: &TaskOrder) -> Result<()
     let volumes = &executor.volumes;
     for mount in &order.spec.container.mounts {
         let Some((name, labels)) = heir(order, mount) else { continue };
+        let mut candidates = volumes.known_anonymous();
+        candidates.extend(claimed_here(executor));
+        let hidden = hidden_by(order, mount, candidates);
+        for source in hidden.values() {
+            volumes.check_heir(name, source).map_err(|error| chain(&error))?;
+        }
         if !volumes.may_inherit(name) {
             continue;
         }
 
-        let mut candidates = volumes.known_anonymous();
-        candidates.extend(claimed_here(executor));
         let mut sources = Sources::new();
-        for (path, source) in hidden_by(order, mount, candidates) {
+        for (path, source) in hidden {
             volumes.wait_until_present(&source, executor.node, &executor.views).await;
             if wait_until_free(executor, &source).await? {
                 sources.insert(path, source);
@@ -242,4 +289,45 @@ fn hidden_by(order: &TaskOrder, mount: &Mount, volumes: BTreeSet<VolumeName>) ->
         }
     }
     sources
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv6Addr;
+
+    use shoal_cluster::address::Addresses;
+
+    use super::*;
+
+    #[test]
+    fn changed_volume_stays_mounted_only_inside_an_anonymous_volume() {
+        let web = crate::testing::views().services[1].clone();
+        let at = |slot, target| anonymous::volume_name(&web.spec.name, &web.id, slot, target);
+        let changed = [at(1, "/srv"), at(1, "/srv/db"), at(1, "/srv/named/db"), at(1, "/opt"), at(2, "/srv/other")];
+
+        let source = MountSource::Volume { name: None, no_copy: false, labels: BTreeMap::new() };
+        let mut spec = web.spec.task.clone();
+        spec.container.mounts = vec![
+            Mount { target: "/srv".to_owned(), read_only: false, source },
+            Mount { target: "/srv/named".to_owned(), ..Mount::volume(VolumeName::new("named").unwrap()) },
+        ];
+        let mut order = TaskOrder {
+            id: TaskId([0; 16]),
+            service: web.id,
+            service_name: web.spec.name.clone(),
+            slot: 1,
+            revision: 1,
+            addresses: Addresses { v4: None, v6: Ipv6Addr::LOCALHOST },
+            fenced: false,
+            resources: Default::default(),
+            origin: None,
+            spec,
+        };
+
+        let nested = nested_mounts(&order, &changed.into());
+        order.spec.container.mounts.extend(nested);
+        let of_slot = mounts(&crate::testing::views(), &order);
+        let found: Vec<_> = of_slot.into_iter().map(|mount| (mount.number, mount.name)).collect();
+        assert_eq!(found, [(0, at(1, "/srv")), (2, at(1, "/srv/db"))]);
+    }
 }

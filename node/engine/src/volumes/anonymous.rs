@@ -3,6 +3,7 @@
 //! Such a volume is a named volume with a [`Record`] next to its metadata. A changed volume is data, and stays until a
 //! user removes it. An unchanged volume has its name only while a task mounts it. It is then *detached*: it moves to
 //! `.tasks/TASK/NAME` and is removed with that task. The next task therefore gets the files of its own image.
+//! A detached volume to which its task has written is kept as an old copy.
 
 mod fingerprint;
 pub mod inheritance;
@@ -11,13 +12,14 @@ pub mod recovery;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::service::anonymous;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{TaskId, Views};
 use shoal_sys::file;
 use tokio::sync::watch;
@@ -25,8 +27,10 @@ use tokio::sync::watch;
 use self::fingerprint::Fingerprint;
 use super::copies::CopyState;
 use super::gates::Gates;
-use super::{VolumeError, Volumes};
+use super::{DATA, VolumeError, Volumes};
 
+/// The label of a slot's volume. Release 0.5.0 would prune a volume with Docker's label even while a task mounts it.
+pub const SLOT_VOLUME_LABEL: &str = "shoal.slot-volume";
 /// The file with a volume's [`Record`].
 const RECORD: &str = "contents";
 
@@ -122,12 +126,14 @@ impl Volumes {
             }
         }
 
+        // The task is recorded before anything else can fail, so that closing gives a predecessor its volume back.
+        self.anonymous.tasks.lock().entry(name.clone()).or_default().push(task);
         if self.find(name).is_none() {
             self.ensure(name, labels)?;
             self.write_record(name, if is_claimed { &Record::Changed } else { &Record::Unfilled })?;
             self.refresh_changed(name);
         }
-        self.anonymous.tasks.lock().entry(name.clone()).or_default().push(task);
+        self.outdate_heirs(name)?;
         Ok(Readiness::Ready)
     }
 
@@ -152,14 +158,7 @@ impl Volumes {
         }
 
         let is_reported = self.anonymous.changed.borrow().contains(name);
-        let is_changed = is_reported
-            || views.volumes.contains_key(name)
-            || match self.record(name) {
-                Some(Record::Unfilled) => false,
-                Some(Record::Filled(fingerprint)) => !fingerprint.matches(&data),
-                Some(Record::Changed) => true,
-                None => self.has_contents(name),
-            };
+        let is_changed = is_reported || views.volumes.contains_key(name) || has_changed(file::parent(&data));
         if is_changed && !is_reported {
             self.mark_changed(name);
         }
@@ -172,22 +171,69 @@ impl Volumes {
             if let Some(tasks) = self.anonymous.tasks.lock().get_mut(name) {
                 tasks.retain(|other| *other != task);
             }
-            return Ok(());
+            return self.keep_if_changed(&self.detached_path(name, task), name);
         }
 
         let is_changed = self.review_anonymous(name, views);
         let mut tasks = self.anonymous.tasks.lock().remove(name).unwrap_or_default();
         tasks.pop();
-        if is_changed || !self.detach(name, task)? {
-            return Ok(());
-        }
+        let predecessor = tasks.last().copied();
+
+        let vacated = if !is_changed {
+            // A full disk has no room for the directory of the task, and the volume has only files of the image.
+            self.detach(name, task).map(drop).or_else(|_| self.remove(name))
+        } else if predecessor.is_some_and(|predecessor| is_running(views, predecessor)) {
+            self.displace(name)
+        } else {
+            Ok(())
+        };
 
         // After a failed update the predecessor continues, so its later writes must belong to the slot again.
-        if let Some(predecessor) = tasks.last() {
-            self.reattach(name, *predecessor)?;
+        if let Some(predecessor) = predecessor
+            && !self.directory.join(name.as_str()).exists()
+        {
+            self.reattach(name, predecessor)?;
             self.anonymous.tasks.lock().insert(name.clone(), tasks);
+            self.review_anonymous(name, views);
+        }
+        vacated
+    }
+
+    /// Keeps the changed volumes in the directory of a task as old copies. The directory must stay if this fails.
+    pub(super) fn keep_changed_in(&self, directory: &Path) -> Result<(), VolumeError> {
+        let failed = |source| VolumeError::Io { doing: "read", name: format!("at {}", directory.display()), source };
+        let entries = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries.map_err(failed)?,
+        };
+
+        for entry in entries {
+            let entry = entry.map_err(failed)?;
+            if let Ok(name) = VolumeName::new(&entry.file_name().to_string_lossy())
+                && anonymous::owner(&name).is_some()
+            {
+                self.keep_if_changed(&entry.path(), &name)?;
+            }
         }
         Ok(())
+    }
+
+    /// Keeps the detached volume at `top` as an old copy, if it exists and its task has written to it.
+    fn keep_if_changed(&self, top: &Path, name: &VolumeName) -> Result<(), VolumeError> {
+        if !has_changed(top) {
+            return Ok(());
+        }
+        let _one_at_a_time = self.changes.lock();
+        self.keep_as_copy(top, name, |_| true)
+    }
+
+    /// Keeps a slot's volume as an old copy, so that the directory of a task can take its name.
+    fn displace(&self, name: &VolumeName) -> Result<(), VolumeError> {
+        let _one_at_a_time = self.changes.lock();
+        let _reserved = self.references.reserve(name)?;
+        let kept = self.keep_as_copy(&self.directory.join(name.as_str()), name, |_| true);
+        self.refresh_changed(name);
+        kept
     }
 
     /// Records that a volume is about to get contents that no image has put there.
@@ -254,11 +300,31 @@ impl Volumes {
     }
 
     fn record(&self, name: &VolumeName) -> Option<Record> {
-        serde_json::from_slice(&fs::read(self.record_path(name)).ok()?).ok()
+        read_record(&self.record_path(name))
     }
 
     fn write_record(&self, name: &VolumeName, record: &Record) -> Result<(), VolumeError> {
         let write = || file::replace(&self.record_path(name), &serde_json::to_vec(record)?, file::PUBLIC_MODE);
         write().map(drop).map_err(|source| VolumeError::Io { doing: "record", name: name.to_string(), source })
     }
+}
+
+fn read_record(path: &Path) -> Option<Record> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+/// Compares the volume in the directory `top` with its record.
+fn has_changed(top: &Path) -> bool {
+    let data = top.join(DATA);
+    match read_record(&top.join(RECORD)) {
+        Some(Record::Unfilled) => false,
+        Some(Record::Filled(fingerprint)) => !fingerprint.matches(&data),
+        Some(Record::Changed) => true,
+        None => super::has_entries(&data),
+    }
+}
+
+/// Returns `false` for a task that is being stopped, because its successor then has the slot's current data.
+fn is_running(views: &Views, id: TaskId) -> bool {
+    views.tasks.iter().any(|task| task.report.id == id && task.report.state == TaskState::Running)
 }

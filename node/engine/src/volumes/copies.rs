@@ -7,6 +7,7 @@
 //! A local volume is not a copy of anything, until the cluster assigns its name to this node.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -106,14 +107,25 @@ impl Volumes {
         }
 
         let is_free = |new: &VolumeName| {
-            !self.directory.join(new.as_str()).exists()
-                && !views.volumes.contains_key(new)
+            !views.volumes.contains_key(new)
                 && !views.shares.contains_key(new)
                 && users::services(views, new).is_empty()
         };
-        let new = names_for_copy(name).find(is_free).ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
-        file::rename(&self.directory.join(name.as_str()), &self.directory.join(new.as_str())).map_err(failed)?;
-        tracing::info!(volume = %name, copy = %new, "renamed an outdated copy of a removed volume");
+        self.keep_as_copy(&self.directory.join(name.as_str()), name, is_free)
+    }
+
+    /// Turns the directory `top` into an old copy of the volume `name`. The caller holds the lock for changes.
+    pub(super) fn keep_as_copy(
+        &self,
+        top: &Path,
+        name: &VolumeName,
+        is_free: impl Fn(&VolumeName) -> bool,
+    ) -> Result<(), VolumeError> {
+        let failed = |source| VolumeError::Io { doing: "rename", name: name.to_string(), source };
+        let new = names_for_copy(name).find(|new| !self.directory.join(new.as_str()).exists() && is_free(new));
+        let new = new.ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
+        file::rename(top, &self.directory.join(new.as_str())).map_err(failed)?;
+        tracing::info!(volume = %name, copy = %new, "kept an old copy of a volume under a new name");
 
         let mut about = self.about(new.as_str());
         about.labels.insert(COPY_OF_LABEL.to_owned(), name.to_string());

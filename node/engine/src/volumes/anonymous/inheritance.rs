@@ -17,18 +17,23 @@ use shoal_sys::file;
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
-use crate::volumes::Volumes;
 use crate::volumes::staging::{Staging, remove_copies};
+use crate::volumes::{VolumeError, Volumes};
 
 /// The directory with a complete copy whose entries have not all moved into the volume yet.
 const COMPLETE: &str = "inheriting";
 /// This file keeps a volume from inheriting again after its task has emptied it.
 const DONE: &str = "inherited";
+/// The file with an anonymous volume's [`Heirs`].
+const HEIRS: &str = "heirs";
 /// The length to which the error output of `cp` is truncated.
 const ERROR_CHARS_MAX: usize = 500;
 
 /// Anonymous volumes by their path in the named volume. An outer volume precedes the volumes in it.
 pub type Sources = BTreeMap<PathBuf, VolumeName>;
+
+/// The named volumes that have a copy of an anonymous volume, and whether a task has mounted the original since.
+type Heirs = BTreeMap<VolumeName, bool>;
 
 /// Returns the path of an anonymous volume relative to the target of a mount, if it is at or below that target.
 /// `at_target` is the name that the slot's anonymous volume would have there.
@@ -71,6 +76,52 @@ impl Volumes {
         top.join(COMPLETE).exists() || (!self.has_contents(name) && !top.join(DONE).exists())
     }
 
+    /// Returns an error if a named volume has a copy of `source` that may lack later writes, as after a rollback.
+    pub(crate) fn check_heir(&self, name: &VolumeName, source: &VolumeName) -> Result<(), VolumeError> {
+        let top = self.directory.join(name.as_str());
+        let has_copy = top.join(DONE).exists() || top.join(COMPLETE).exists();
+        if !has_copy || self.heirs(source)?.get(name) != Some(&true) {
+            return Ok(());
+        }
+        Err(VolumeError::Conflict(format!(
+            "volume {name} is a copy of {source}, which a task has used since: to copy it again, run `shoal volume rm \
+             {name}` while no service mounts {name}; to keep {name}, scale the service to 0 and run `shoal volume rm \
+             {source}`"
+        )))
+    }
+
+    /// Records that a task is about to mount an anonymous volume, so that its copies may become outdated.
+    pub(super) fn outdate_heirs(&self, source: &VolumeName) -> Result<(), VolumeError> {
+        self.change_heirs(source, |heirs| {
+            for is_outdated in heirs.values_mut() {
+                *is_outdated = true;
+            }
+        })
+    }
+
+    fn heirs(&self, source: &VolumeName) -> Result<Heirs, VolumeError> {
+        let heirs = match fs::read(self.directory.join(source.as_str()).join(HEIRS)) {
+            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::from),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Heirs::new()),
+            Err(error) => Err(error),
+        };
+        heirs.map_err(|error| VolumeError::Io { doing: "read", name: source.to_string(), source: error })
+    }
+
+    fn change_heirs(&self, source: &VolumeName, change: impl FnOnce(&mut Heirs)) -> Result<(), VolumeError> {
+        let _one_at_a_time = self.changes.lock();
+        let before = self.heirs(source)?;
+        let mut heirs = before.clone();
+        change(&mut heirs);
+        if heirs == before {
+            return Ok(());
+        }
+
+        let path = self.directory.join(source.as_str()).join(HEIRS);
+        let write = || file::replace(&path, &serde_json::to_vec(&heirs)?, file::PUBLIC_MODE);
+        write().map(drop).map_err(|error| VolumeError::Io { doing: "record", name: source.to_string(), source: error })
+    }
+
     /// Copies anonymous volumes that no task mounts into an existing volume, if that volume [may](Self::may_inherit)
     /// inherit them.
     pub(crate) async fn inherit(&self, name: &VolumeName, sources: &Sources) -> anyhow::Result<()> {
@@ -87,6 +138,12 @@ impl Volumes {
             let staging = Staging::create(self).await?;
             let directories: Vec<PathBuf> = sources.values().map(|source| self.path(source.as_str())).collect();
             staging.check_space(&directories).await?;
+
+            for source in sources.values() {
+                self.change_heirs(source, |heirs| {
+                    heirs.insert(name.clone(), false);
+                })?;
+            }
 
             let draft = staging.directory().join("draft");
             for (path, directory) in sources.keys().zip(&directories) {

@@ -13,9 +13,8 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{ServiceId, TaskId, Views};
 use shoal_sys::file;
 
-use super::Record;
 use super::fingerprint::Fingerprint;
-use crate::volumes::local::ANONYMOUS_LABEL;
+use super::{Record, SLOT_VOLUME_LABEL};
 use crate::volumes::{About, DATA, VolumeError, Volumes};
 
 /// A task's mount of one of its slot's volumes.
@@ -68,7 +67,7 @@ impl Volumes {
             // A user may have given a named volume such a name.
             if !self.review_anonymous(&name, views)
                 && !is_mounted
-                && self.about(name.as_str()).labels.contains_key(ANONYMOUS_LABEL)
+                && self.about(name.as_str()).labels.contains_key(SLOT_VOLUME_LABEL)
                 && let Err(error) = self.remove(&name)
             {
                 tracing::debug!(%error, "cannot remove an unchanged anonymous volume");
@@ -101,7 +100,11 @@ impl Volumes {
 
     fn adopt_from(&self, task: &FoundTask) {
         for mount in &task.mounts {
-            if !self.has_own_directory(task.id, mount) || self.find(&mount.name).is_some() {
+            // After a downgrade, release 0.5.0 starts tasks that ignore the slot's volume.
+            let is_superseded = self
+                .find(&mount.name)
+                .is_some_and(|volume| !task.is_running && task.since_ms <= volume.about.created_ms);
+            if !self.has_own_directory(task.id, mount) || is_superseded {
                 continue;
             }
             match self.adopt_directory(task, mount) {
@@ -116,8 +119,11 @@ impl Volumes {
         let failed = |source| VolumeError::Io { doing: "create", name: name.to_string(), source };
         let old = self.path_of_task(&task.id, mount.number);
         let data = self.path(name.as_str());
-        let _one_at_a_time = self.changes.lock();
+        if self.find(name).is_some() {
+            self.displace(name)?;
+        }
 
+        let _one_at_a_time = self.changes.lock();
         fs::create_dir_all(file::parent(&data)).map_err(failed)?;
         self.write_about(name, &About::new(mount.labels.clone()))?;
         let rename = || -> io::Result<()> {

@@ -5,7 +5,7 @@ use super::inheritance::{Sources, path_below};
 use super::recovery::{FoundTask, SlotMount};
 use super::*;
 use crate::testing::cluster::{node, views};
-use crate::volumes::local::ANONYMOUS_LABEL;
+use crate::volumes::copies::COPY_OF_LABEL;
 
 const SERVICE: ServiceId = ServiceId([7; 16]);
 const OLD: TaskId = TaskId([1; 16]);
@@ -16,7 +16,7 @@ fn at(target: &str) -> VolumeName {
 }
 
 fn labels() -> BTreeMap<String, String> {
-    [(ANONYMOUS_LABEL.to_owned(), String::new())].into()
+    [(SLOT_VOLUME_LABEL.to_owned(), String::new())].into()
 }
 
 fn open(top: &tempfile::TempDir) -> Volumes {
@@ -125,6 +125,88 @@ fn predecessor_gets_its_volume_back_after_a_failed_update() {
     }
 }
 
+/// Returns the file `rows` of each old copy.
+fn rows_of_copies(volumes: &Volumes) -> Vec<String> {
+    let copies = volumes.list().into_iter().filter(|volume| volume.about.labels.contains_key(COPY_OF_LABEL));
+    copies.map(|copy| fs::read_to_string(copy.data.join("rows")).unwrap()).collect()
+}
+
+#[test]
+fn writes_of_a_detached_predecessor_are_kept() {
+    let ends: [fn(&Volumes); 3] = [
+        |volumes| exit(volumes, OLD),
+        |volumes| volumes.remove_of_task(&OLD).unwrap(),
+        |volumes| volumes.retain_of_tasks(&[NEW]),
+    ];
+    for end in ends {
+        for is_written in [false, true] {
+            let top = tempfile::tempdir().unwrap();
+            let volumes = open(&top);
+            assert_eq!(start(&volumes, OLD, "one"), Readiness::Ready);
+            assert_eq!(start(&volumes, NEW, "two"), Readiness::Ready);
+            if is_written {
+                fs::write(volumes.detached_path(&at("/data"), OLD).join(DATA).join("rows"), "old").unwrap();
+            }
+
+            end(&volumes);
+            assert_eq!(rows_of_copies(&volumes), is_written.then_some("old").as_slice());
+            assert!(data(&volumes).join("two").exists());
+        }
+    }
+}
+
+#[test]
+fn only_a_running_predecessor_displaces_a_changed_volume() {
+    let views = views();
+    let running = views.tasks.iter().find(|task| task.report.state == TaskState::Running).unwrap().report.id;
+    for (old, is_displaced) in [(running, true), (TaskId([201; 16]), false)] {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = open(&top);
+        let new = TaskId([202; 16]);
+        assert_eq!(start(&volumes, old, "one"), Readiness::Ready);
+        assert_eq!(start(&volumes, new, "two"), Readiness::Ready);
+        fs::write(data(&volumes).join("rows"), "new").unwrap();
+
+        exit(&volumes, new);
+        assert_eq!(rows_of_copies(&volumes), is_displaced.then_some("new").as_slice());
+        assert_eq!(data(&volumes).join("one").exists(), is_displaced);
+        assert_eq!(volumes.anonymous.is_unchanged(&at("/data")), is_displaced);
+    }
+}
+
+#[test]
+fn predecessor_gets_its_volume_back_after_an_error() {
+    let top = tempfile::tempdir().unwrap();
+    let volumes = open(&top);
+    assert_eq!(start(&volumes, OLD, "one"), Readiness::Ready);
+
+    let oversized = [("a".to_owned(), "b".repeat(100_000))].into();
+    assert!(volumes.open_anonymous(&at("/data"), NEW, &oversized, &views()).is_err());
+    exit(&volumes, NEW);
+    assert!(data(&volumes).join("one").exists());
+
+    // A file in the place of the task's directory has the effect of a full disk.
+    let third = TaskId([3; 16]);
+    assert_eq!(start(&volumes, third, "three"), Readiness::Ready);
+    fs::write(file::parent(&volumes.detached_path(&at("/data"), third)), "").unwrap();
+    exit(&volumes, third);
+    assert!(data(&volumes).join("one").exists());
+}
+
+#[test]
+fn task_from_a_downgrade_displaces_an_older_volume() {
+    for (is_running, since_ms, is_adopted) in [(true, 1, true), (false, u64::MAX, true), (false, 1, false)] {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = open(&top);
+        fs::write(volumes.ensure(&at("/data"), &labels()).unwrap().data.join("rows"), "slot").unwrap();
+        fs::write(volumes.ensure_of_task(&NEW, 0).unwrap().join("rows"), "task").unwrap();
+
+        volumes.recover_anonymous(vec![found(NEW, is_running, since_ms)], &views());
+        assert_eq!(fs::read_to_string(data(&volumes).join("rows")).unwrap(), if is_adopted { "task" } else { "slot" });
+        assert_eq!(rows_of_copies(&volumes), is_adopted.then_some("slot").as_slice());
+    }
+}
+
 #[test]
 fn claimed_or_imported_volume_has_changed() {
     let top = tempfile::tempdir().unwrap();
@@ -211,4 +293,26 @@ async fn inheritance_follows_no_link() {
     volumes.ensure(&name, &BTreeMap::new()).unwrap();
     assert!(volumes.inherit(&name, &sources).await.is_err());
     assert!(!outside.path().join("side").exists() && volumes.may_inherit(&name));
+}
+
+#[tokio::test]
+async fn copy_is_refused_after_a_task_has_used_the_original() {
+    let top = tempfile::tempdir().unwrap();
+    let volumes = open(&top);
+    let source = at("/data");
+    let name = VolumeName::new("named").unwrap();
+    fs::write(volumes.ensure(&source, &labels()).unwrap().data.join("rows"), "1").unwrap();
+
+    for removed in [&name, &source] {
+        volumes.ensure(&name, &BTreeMap::new()).unwrap();
+        volumes.inherit(&name, &[(PathBuf::new(), source.clone())].into()).await.unwrap();
+        volumes.check_heir(&name, &source).unwrap();
+
+        assert_eq!(start(&volumes, OLD, "one"), Readiness::Ready);
+        exit(&volumes, OLD);
+        assert!(volumes.check_heir(&name, &source).unwrap_err().to_string().contains("a task has used since"));
+
+        volumes.remove(removed).unwrap();
+        volumes.check_heir(&name, &source).unwrap();
+    }
 }

@@ -11,6 +11,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::events::Kind;
 use shoal_engine::tasks::VolumeRequest;
+use shoal_engine::volumes::anonymous::SLOT_VOLUME_LABEL;
 use shoal_engine::volumes::copies::COPY_OF_LABEL;
 use shoal_engine::volumes::inventory::{InventoryRequest, disk_usage};
 use shoal_engine::volumes::local::ANONYMOUS_LABEL;
@@ -218,7 +219,7 @@ pub(crate) async fn prune(
     let mut reclaimed_bytes = 0_u64;
     let deadline = Instant::now() + MEASURE_MAX;
     for volume in local(&node).await? {
-        let is_chosen = all || volume.about.labels.contains_key(ANONYMOUS_LABEL);
+        let is_chosen = all || is_anonymous(&volume);
         let is_spare = is_chosen
             && !used.contains(&volume.name)
             && may_prune(&node.cluster.views(), node.cluster.about.id, &volume);
@@ -238,6 +239,12 @@ pub(crate) async fn prune(
 
     node.events.local(Kind::Volume, "prune", "", [("reclaimed".to_owned(), reclaimed_bytes.to_string())].into());
     Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: reclaimed_bytes.try_into().ok() }))
+}
+
+fn is_anonymous(volume: &Volume) -> bool {
+    // An old copy keeps the labels of a slot's volume, and lacks its own label if the disk was full.
+    let labels = &volume.about.labels;
+    labels.contains_key(ANONYMOUS_LABEL) || (labels.contains_key(SLOT_VOLUME_LABEL) && owner(&volume.name).is_some())
 }
 
 /// Returns `false` for volumes with mount options, for the volumes of slots that were scaled down, and for old copies.
@@ -286,6 +293,15 @@ mod tests {
         assert!(may_prune(&views, own, &volume));
         views.settled = false;
         assert!(!may_prune(&views, own, &volume));
+    }
+
+    #[test]
+    fn plain_prune_chooses_the_volume_of_a_slot_but_not_its_old_copy() {
+        for (name, is_chosen) in [("db.1.k3v9x0qa.data", true), ("db_1_k3v9x0qa_data.old", false)] {
+            let about = About::new([(SLOT_VOLUME_LABEL.to_owned(), String::new())].into());
+            let volume = Volume { name: VolumeName::new(name).unwrap(), data: "/data".into(), about };
+            assert_eq!(is_anonymous(&volume), is_chosen, "{name}");
+        }
     }
 
     #[test]
