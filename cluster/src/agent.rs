@@ -33,7 +33,7 @@ use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::host_paths::PathStates;
 use crate::reports::item::Failures;
 use crate::reports::start_failures::{StartFailure, StartFailureKey};
-use crate::reports::task::{TaskReport, TaskState};
+use crate::reports::task::{End, TaskReport, TaskState};
 use crate::reports::waits::Waits;
 
 mod absences;
@@ -233,8 +233,10 @@ impl Agent {
     pub fn handle(&mut self, now: Now, event: TaskEvent) {
         match event {
             TaskEvent::History(finished) => {
+                let last: BTreeMap<Slot, TaskId> =
+                    finished.iter().map(|(order, _)| ((order.service, order.slot), order.id)).collect();
                 for (order, outcome) in finished {
-                    self.restore(&order, outcome);
+                    self.restore(&order, outcome, last[&(order.service, order.slot)] == order.id);
                 }
             }
             TaskEvent::AlreadyExited(ids) => self.already_exited.extend(ids),
@@ -350,7 +352,7 @@ impl Agent {
     }
 
     /// Adds a task that finished before this daemon started to the history of its slot.
-    fn restore(&mut self, order: &TaskOrder, outcome: TaskOutcome) {
+    fn restore(&mut self, order: &TaskOrder, outcome: TaskOutcome, is_last: bool) {
         if !outcome.state.is_final() || self.tasks.contains_key(&order.id) {
             return;
         }
@@ -361,6 +363,8 @@ impl Agent {
         task.report.exit_code = outcome.exit_code;
         task.report.error = outcome.error;
         task.report.reported_end = outcome.end;
+        // A slot that a power cut has interrupted stays here, unless another node has taken it over.
+        task.report.held = is_last && outcome.state == TaskState::Failed && outcome.end == Some(End::Interrupted);
 
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);

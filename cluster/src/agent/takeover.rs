@@ -14,6 +14,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::key::Key;
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::mounts::MountClass;
 use crate::intent::model::service::{PARTITION_LABEL, Service, TaskSpec};
 use crate::intent::model::verbatim::{FAILOVER_DELAY_MIN, failover_delay};
 use crate::membership::member::MemberState;
@@ -89,6 +90,7 @@ impl Agent {
             self.takeover.known_at_start = cluster.intent.services().map(|service| service.id).collect();
         }
         self.watch_down_members(now, cluster);
+        self.await_first_reports(now, cluster);
         self.confirm_stand_ins(cluster);
         self.report_flapping(cluster);
 
@@ -294,6 +296,27 @@ impl Agent {
                 if absence < STAND_IN_TIME {
                     self.takeover.expected.insert(slot, *since + STAND_IN_TIME);
                 }
+            }
+        }
+    }
+
+    /// Delays the slots that write to their host while the cluster starts, until each member has said what it ran.
+    ///
+    /// A scratch directory is no reason to wait for a lost node, but it is one not to move when all nodes return.
+    fn await_first_reports(&mut self, now: Now, cluster: StateRef<'_>) {
+        let is_starting = self.takeover.began.is_some_and(|began| now.mono.since(began) < FAILOVER_DELAY_MIN);
+        let mut expected = cluster.membership.insiders().filter(|it| it.state.is_up() || may_return(cluster, &it.id));
+        if !is_starting || expected.all(|member| cluster.reports.of(&member.id).is_some()) || is_taken_over(cluster) {
+            return;
+        }
+
+        for slot in self.unaccounted_slots(cluster) {
+            let Some(service) = cluster.intent.service(&slot.0).filter(|it| !it.spec.allows_moves()) else { continue };
+            let mut mounts = service.spec.task.container.classified();
+            if mounts.any(|(mount, class)| class == MountClass::HostObject && mount.keeps_writes())
+                && !self.ran_here_last(slot)
+            {
+                self.takeover.delayed.insert(slot);
             }
         }
     }

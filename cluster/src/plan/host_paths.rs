@@ -188,8 +188,14 @@ impl Chooser<'_> {
     fn choose_node(&mut self, slot: &OpenSlot<'_>, paths: &[&OpenPath]) {
         let nodes = self.nodes_with_room(slot, paths);
         let mut paths: Vec<_> = paths.iter().map(|path| (*path, self.evidence(slot, path, &nodes))).collect();
-        // A reader follows only a writer. Without one, the path is an object of the host.
-        paths.retain(|(path, evidence)| path.home.kind == HomeKind::Written || !evidence.homes.is_empty());
+        // Without a writer, a path that is only read is an object of the host, and must not cost its service the
+        // failover. But a job would succeed on an empty directory.
+        paths.retain(|(path, evidence)| {
+            let is_blind = self.state(&slot.assigned, path) == Some(PathState::Empty) && !evidence.filled.is_empty();
+            path.home.kind == HomeKind::Written
+                || !evidence.homes.is_empty()
+                || (slot.service.spec.mode.is_job() && is_blind)
+        });
 
         let common = paths.iter().find_map(|(path, _)| self.choices.chosen.get(&path.home.name()));
         let tied_to = slot.running_on.or(slot.tied_to).or(common.map(|chosen| chosen.node));

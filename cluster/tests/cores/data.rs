@@ -5,12 +5,14 @@ mod host_paths;
 mod named;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_cluster::intent::model::service::{REBALANCE_LABEL, Service, ServiceSpec};
 use shoal_cluster::reports::host_paths::PathState;
-use shoal_cluster::{Command, CommandError, Receipt};
+use shoal_cluster::reports::task::{End, TaskState};
+use shoal_cluster::{Command, CommandError, Input, Receipt, TaskEvent, TaskOutcome};
 
 use crate::support::releases::MINUTE;
 use crate::support::{World, node_id, spec};
@@ -149,4 +151,37 @@ fn upgrade_claims_the_data_of_running_tasks_and_restarts_nothing() {
     let cache = node_id(nodes_of(&world, "cache")[0]);
     assert_eq!(world.views(0).volumes.values().collect::<Vec<_>>(), [&cache]);
     assert!(world.agreed());
+}
+
+#[test]
+fn writer_to_a_scratch_directory_stays_on_its_node_when_all_nodes_lose_power() {
+    for last in 0..3 {
+        let mut world = World::settled(3);
+        for name in ["a", "b", "c"] {
+            deploy(&mut world, writer(name, 1, "/tmp/work"));
+        }
+        let before = ["a", "b", "c"].map(|name| nodes_of(&world, name));
+
+        let mut histories = Vec::new();
+        for node in 0..3 {
+            world.crash(node);
+            let outcome = TaskOutcome {
+                state: TaskState::Failed,
+                since_ms: 0,
+                exit_code: None,
+                error: "task: interrupted".to_owned(),
+                end: Some(End::Interrupted),
+            };
+            let orders = std::mem::take(&mut world.nodes[node].containers).into_values();
+            histories.push(orders.map(|order| (order, outcome.clone())).collect::<Vec<_>>());
+        }
+        for node in [(last + 1) % 3, (last + 2) % 3, last] {
+            world.start(node);
+            world.input(node, Input::Task(TaskEvent::History(histories[node].clone())));
+            world.run(Duration::from_secs(4));
+        }
+
+        world.run(MINUTE);
+        assert_eq!(["a", "b", "c"].map(|name| nodes_of(&world, name)), before, "node {last} starts last");
+    }
 }

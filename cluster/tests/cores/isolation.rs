@@ -173,7 +173,7 @@ fn last_node_starts_a_task_that_its_shutdown_left_in_the_history() {
     assert_eq!(tasks_after(&mut world, last, MINUTE), 1);
     let order = world.nodes[last].containers.values().next().unwrap().clone();
 
-    // The executor keeps a stopped task that has written to a host path.
+    // Release 0.5.0 keeps a stopped task that has written to a host path.
     shut_down(&mut world, last);
     world.start(last);
     let outcome =

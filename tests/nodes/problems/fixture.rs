@@ -4,6 +4,8 @@ use std::fs;
 use std::process::{Command, Output, Stdio};
 
 use anyhow::{Result, ensure};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 
 use crate::dashboard::access::sign_in;
 use crate::monitoring::receiver::Receiver;
@@ -24,6 +26,7 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(super) fn create() -> Result<Self> {
+        hide_cpu_pressure()?;
         let office = Office::create(&["--dashboard-listen", "0.0.0.0:7980"])?;
         let config = serde_json::json!({ "ExposedPorts": { "80/tcp": {} } });
         let directory = office.cluster.path("");
@@ -68,4 +71,18 @@ impl Fixture {
         let url = format!("http://{}:7980/", self.office.cluster.hosts[0].node.address);
         Ok(self.office.curl(&["--header", &self.cookie, &url])?.body)
     }
+}
+
+/// Hides the load of the test machine from the daemons that this thread starts. Other suites cause that load, and the
+/// nodes would rightly blame it for slow jobs and failing requests.
+fn hide_cpu_pressure() -> Result<()> {
+    const PRESSURE: &str = "/proc/pressure/cpu";
+    if !fs::exists(PRESSURE)? {
+        return Ok(());
+    }
+
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    // This comes first, so that the next mount cannot propagate to the test machine.
+    mount(None::<&str>, "/proc", None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?;
+    Ok(mount(Some("/dev/null"), PRESSURE, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }

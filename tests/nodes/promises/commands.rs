@@ -185,7 +185,5 @@ fn remove_dead_node(world: &mut World) -> Result<()> {
     world.wait_for_membership(FIRST);
 
     world.has_lost_database = true;
-    let name = world.machines.name(world.last);
-    world.require_if(false, &format!("shoal node rm {name}"), Request::LeaveDataBehind)?;
-    world.require(&format!("shoal node rm --force {name}"), Request::Other).map(drop)
+    world.require(&format!("shoal node rm --force {}", world.machines.name(world.last)), Request::Other).map(drop)
 }

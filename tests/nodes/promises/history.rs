@@ -107,7 +107,7 @@ pub(super) enum Request {
     /// Starts the database with an empty volume.
     DiscardRows,
     RestoreCluster,
-    /// Drains or removes a node without `--force`, although data would stay behind on that node.
+    /// Drains a node without `--force`, although data would stay behind on that node.
     LeaveDataBehind,
 }
 

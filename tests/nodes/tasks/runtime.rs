@@ -23,6 +23,7 @@ services:
         cd /tmp || echo cd is denied
         while :; do sleep 0.1; done
     stop_signal: KILL
+    deploy: { labels: { shoal.writers: many } }
     environment: { COLOUR: deep blue }
     labels: { shoal.reload-signal: HUP }
     oom_score_adj: 300

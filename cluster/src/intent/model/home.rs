@@ -41,7 +41,7 @@ pub struct Home {
 pub enum HomeKind {
     /// The slot writes to a local file system.
     Written,
-    /// The slot only reads what another service writes on that node.
+    /// The slot only reads the files on that node, which another service usually writes.
     Read,
     /// The path is on a network file system. The claim's node has only found that out, and no slot is tied to it.
     Shared,

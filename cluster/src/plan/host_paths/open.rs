@@ -74,11 +74,10 @@ pub(super) fn slots<'a>(cluster: StateRef<'a>, written: &PathIndex) -> Vec<OpenS
     }
 
     let writers = Writers::of(&slots, written);
-    if !writers.is_empty() {
-        slots.retain(|slot| readers.binary_search_by_key(&&slot.service.spec.name, |it| &it.spec.name).is_err());
-        for service in readers {
-            add_slots(&mut slots, cluster, service, |slot, path| writers.is_followed(cluster, service, slot, path));
-        }
+    readers.retain(|service| !writers.is_empty() || service.spec.mode.is_job());
+    slots.retain(|slot| readers.binary_search_by_key(&&slot.service.spec.name, |it| &it.spec.name).is_err());
+    for service in readers {
+        add_slots(&mut slots, cluster, service, |slot, path| writers.is_followed(cluster, service, slot, path));
     }
 
     // Slots with little choice come first, so that the others can follow them. Readers follow everyone, and the writer
@@ -228,7 +227,7 @@ impl<'a> Writers<'a> {
         self.homes.is_empty() && self.new.is_empty() && self.running.is_empty()
     }
 
-    /// Returns `true` if a slot that reads a path must run next to a writer of that path.
+    /// Returns `true` if a slot that reads a path may need a home for it.
     fn is_followed(&self, cluster: StateRef<'_>, service: &Service, slot: u32, path: &str) -> bool {
         let spec = &service.spec;
         let limit = spec.replicas_per_node_max();
@@ -236,7 +235,12 @@ impl<'a> Writers<'a> {
             return false;
         }
 
+        // A job looks for the files even without a writer, but a task that has begun its work is never moved.
         let path = normalised(path);
+        if spec.mode.is_job() {
+            return running_node(cluster, service, slot, &path).is_none();
+        }
+
         let nodes = |index: &PathIndex| -> Vec<NodeId> {
             index.related(&path).filter(|writer| writer.service != spec.name).map(|writer| writer.node).collect()
         };

@@ -162,6 +162,18 @@ fn readers_and_jobs_follow_the_writer() {
 }
 
 #[test]
+fn job_finds_the_files_without_a_writer() {
+    for node in 0..3 {
+        let mut world = with_files_on(node);
+        let mut backup = reader("backup", 1, PATH);
+        backup.mode = Mode::ReplicatedJob { concurrent: 1 };
+        backup.task.restart.condition = RestartCondition::None;
+        deploy(&mut world, backup);
+        assert_eq!((nodes_of(&world, "backup"), starts(&world).iter().sum::<usize>()), (vec![node], 1));
+    }
+}
+
+#[test]
 fn reader_is_free_until_a_new_writer_pulls_it() {
     let mut world = with_files_on(2);
     deploy(&mut world, reader("web", 3, PATH));

@@ -184,7 +184,7 @@ pub(super) async fn watch(executor: &Executor, task: TaskId) -> Infallible {
     let slot_volumes = &executor.volumes.anonymous;
     let names = slot_volumes.of_task(task);
     if names.is_empty() {
-        return std::future::pending().await;
+        std::future::pending::<()>().await;
     }
 
     let mut pause = REVIEW_INTERVAL;
