@@ -52,6 +52,7 @@ long_tests() {
     printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step clock_steps_change_nothing
     echo sockets_show_a_task_that_fails_its_clients
     echo no_flood_of_reads_hurts_the_cluster
+    printf '%s\n' backups_keep_every_branch restores_plan_first_and_spare_production
     # CI runs these tests with QUIC, which is the default.
     printf '%s\n' follows_the_path_mtu::channel survives_an_mtu_reduction_during_a_transfer::channel
     # `.ci/simulations` runs all cases of these tests, with optimisation.
