@@ -134,6 +134,7 @@ fn requires_membership(path: &str) -> bool {
 
 pub(super) fn paths(state: ApiState) -> Router {
     cluster_routes()
+        .merge(backup_routes())
         .merge(local_routes())
         .merge(archive::routes().with_state(FromRef::from_ref(&state)))
         .merge(images::routes().with_state(FromRef::from_ref(&state)))
@@ -233,6 +234,15 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/access", get(grants::list).post(grants::add))
         .route("/shoal/access/{name}", delete(grants::remove))
         .route("/shoal/audit", get(audit::list))
+        .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
+        .route("/shoal/alerts/{name}", delete(alerts::remove))
+        .route("/shoal/alerts/{name}/test", post(alerts::test))
+        .route("/shoal/dashboard", post(dashboard::create_link).merge(delete(dashboard::sign_out_all)))
+        .route("/shoal/dashboard/port-forward", get(dashboard::connect))
+}
+
+fn backup_routes() -> Router<ApiState> {
+    Router::new()
         .route("/shoal/backups", get(backups::list))
         .route("/shoal/backups/targets", post(backups::add_target))
         .route("/shoal/backups/targets/{name}", delete(backups::remove_target))
@@ -244,11 +254,6 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/backups/restore-plan", post(backups::plan_restore))
         .route("/shoal/backups/verify", post(backups::verify))
         .route("/shoal/backups/choose", post(backups::choose))
-        .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
-        .route("/shoal/alerts/{name}", delete(alerts::remove))
-        .route("/shoal/alerts/{name}/test", post(alerts::test))
-        .route("/shoal/dashboard", post(dashboard::create_link).merge(delete(dashboard::sign_out_all)))
-        .route("/shoal/dashboard/port-forward", get(dashboard::connect))
 }
 
 fn local_routes() -> Router<ApiState> {
