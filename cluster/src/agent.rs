@@ -130,6 +130,8 @@ pub enum AgentAction {
     ClaimVolume(VolumeName),
     /// Record that a host path has its data on this node, or is shared.
     ClaimHome(Home),
+    /// Record the id of the file system that has a home's path now.
+    RecordFileSystem(VolumeName, u64),
     /// Notify operators.
     Notify(Event),
 }
@@ -256,6 +258,8 @@ impl Agent {
             TaskEvent::Starting(id) => self.advance(now, id, TaskState::Starting),
             TaskEvent::Running(id) => self.advance(now, id, TaskState::Running),
             TaskEvent::Unhealthy(id) => self.give_up(now, id),
+            TaskEvent::HasAnonymousVolume(id) => self.mark_anonymous_volume(id),
+            TaskEvent::FoundFileSystem { home, id } => self.actions.push_back(AgentAction::RecordFileSystem(home, id)),
             TaskEvent::Overdue(id) => self.mark_overdue(id),
             TaskEvent::StartFailed { id, exit_code, error } => self.failed_to_start(now, id, exit_code, error),
             TaskEvent::Ended { id, exit_code, error } => self.ended(now, id, exit_code, error),

@@ -171,6 +171,10 @@ pub enum TaskEvent {
     Prepared(TaskId),
     /// The image is available and the container is being created.
     Starting(TaskId),
+    /// The task mounts an anonymous volume of its slot, which only the executor can know for an image's `VOLUME`.
+    HasAnonymousVolume(TaskId),
+    /// A task is about to start with a home's path on another file system than the recorded one, or without a record.
+    FoundFileSystem { home: VolumeName, id: u64 },
     /// The process is running, and it is healthy if the task has a health check.
     Running(TaskId),
     /// The health check has failed too often. The executor stops the task, which is treated as a failure.

@@ -21,6 +21,7 @@ use crate::volumes::unnamed;
 const TESTS: &[(&str, Test<Hosts>)] = named_by_function![
     anonymous::image_volume_outlives_its_tasks,
     anonymous::only_an_untouched_volume_is_filled_again,
+    anonymous::task_that_writes_as_it_stops_keeps_its_data,
     host_paths::first_deployment_finds_existing_files,
     host_paths::home_outlives_its_service_and_a_reboot,
     host_paths::second_replica_waits_for_the_label,

@@ -1,6 +1,8 @@
 //! Tests that first starts and one-off commands neither damage nor miss existing data.
 
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -13,6 +15,8 @@ use crate::support::{PROGRAM, dns, text, tools, until};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     health_check_spares_a_first_import,
+    longer_start_period_lets_the_import_finish,
+    untouched_anonymous_volume_spares_no_task,
     update_fails_but_spares_a_task_with_data,
     one_off_command_sees_the_volumes,
     service_takes_over_a_local_volume,
@@ -20,6 +24,8 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
 
 /// The check fails as long as `/data/ready` is missing.
 const CHECK: [&str; 6] = ["--health-cmd", "test -e /data/ready", "--health-interval", "200ms", "--health-retries", "2"];
+/// How long a test watches a task that must not be stopped.
+const QUIET: Duration = Duration::from_secs(3);
 const ON_FIRST: &str = "--constraint node.hostname==node1";
 const ON_SECOND: &str = "--constraint node.hostname==node2";
 
@@ -87,6 +93,32 @@ fn health_check_spares_a_first_import(hosts: &mut Hosts) -> Result<()> {
     let running = second.node.running("import")?;
     ensure!(running[0]["Status"]["Err"].as_str().is_none_or(str::is_empty), "{running:#?}");
     second.ok("service rm import").map(drop)
+}
+
+fn longer_start_period_lets_the_import_finish(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    create(first, "patient", "--detach", &CHECK)?;
+    let importer = overdue_task(first, "patient", "")?;
+
+    first.ok("service update --detach --health-start-period 5m patient")?;
+    thread::sleep(QUIET);
+    ensure!(overdue_task(first, "patient", "")? == importer, "the update has stopped the import");
+
+    first.ok("exec patient.1 touch /data/ready")?;
+    until("the update has replaced the healthy task", || {
+        let tasks = tasks(&first.node, "patient")?;
+        ensure!(in_state(&tasks, "running").iter().any(|task| task["ID"] != importer), "{tasks:#?}");
+        Ok(())
+    })?;
+    first.ok("service rm patient").map(drop)
+}
+
+fn untouched_anonymous_volume_spares_no_task(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let line = "service create --detach --name hung --mount type=volume,target=/data";
+    run(&first.node, line, &[&CHECK[..], &[IMAGE, "sh", "-c", IDLE][..]].concat())?;
+    wait_for_text(first, "service ps --no-trunc hung", "unhealthy container")?;
+    first.ok("service rm hung").map(drop)
 }
 
 fn update_fails_but_spares_a_task_with_data(hosts: &mut Hosts) -> Result<()> {

@@ -9,14 +9,16 @@ use core::time::Duration;
 
 use super::reconcile::task_spec;
 use super::rolling::wake;
+use super::task::Task;
 use super::{Agent, AgentAction, Slot};
 use crate::clock::Now;
-use crate::id::{NodeId, ServiceId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::mounts::MountClass;
 use crate::intent::model::service::{Mode, Service, TaskSpec, anonymous};
 use crate::plan::StateRef;
 use crate::reports::task::TaskState;
+use crate::reports::waits::Wait;
 
 /// How long after its start a daemon waits for the cluster to move to a format with claims, before it starts a slot
 /// whose data may be elsewhere. A cluster that was stopped as a whole gets there once all daemons have started.
@@ -36,6 +38,12 @@ impl Agent {
     /// Replaces the set of changed volumes. It takes effect at the next reconciliation.
     pub fn set_changed_volumes(&mut self, names: BTreeSet<VolumeName>) {
         self.anonymous.changed = names;
+    }
+
+    pub(super) fn mark_anonymous_volume(&mut self, id: TaskId) {
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.has_anonymous_volume = true;
+        }
     }
 
     pub(super) fn watch_anonymous_volumes(&mut self, cluster: StateRef<'_>) {
@@ -58,12 +66,14 @@ impl Agent {
 
         self.anonymous.slots = by_slot.keys().copied().chain(in_use).collect();
         self.anonymous.superseded.retain(|slot| by_slot.contains_key(slot));
-        let mut reported = BTreeSet::new();
+        let may_write = self.tasks.values().filter(|task| may_write_at_stop(task, cluster));
+        let mut reported: BTreeSet<ServiceId> = may_write.map(|task| task.report.service).collect();
         for (slot, (service, names)) in by_slot {
+            // A slot that returns continues with its old files only if no other node can have newer ones.
             let is_assigned = cluster.plan.assignments.get(&slot) == Some(&self.own);
-            if is_assigned || self.runs_slot(slot) {
+            if self.runs_slot(slot) || (is_assigned && other_holders(cluster, service.id).next().is_none()) {
                 self.anonymous.superseded.remove(&slot);
-            } else if has_started_elsewhere(cluster, slot) {
+            } else if !is_assigned && has_started_elsewhere(cluster, slot) {
                 self.anonymous.superseded.insert(slot);
             }
             if self.anonymous.superseded.contains(&slot) {
@@ -107,27 +117,28 @@ impl Agent {
         holders.min_by_key(|node| (Some(node) != assigned, *node)) == Some(self.own)
     }
 
-    /// Returns `true` if a slot must not start here, because another node may be about to claim its data.
-    pub(super) fn awaits_claim(
+    /// Returns the reason why a slot must not start here, if another node may be about to claim its data.
+    pub(super) fn claim_wait(
         &mut self,
         now: Now,
         cluster: StateRef<'_>,
         service: &Service,
         slot: Slot,
         task: &TaskSpec,
-    ) -> bool {
-        if !service.spec.stays_with_data() || self.anonymous.slots.contains(&slot) {
-            return false;
+    ) -> Option<Wait> {
+        let has_data_here = self.anonymous.slots.contains(&slot) && !self.anonymous.superseded.contains(&slot);
+        if !service.spec.stays_with_data() || has_data_here {
+            return None;
         }
 
         let has_holder = is_tied_by_changes(service) && other_holders(cluster, service.id).next().is_some();
         let is_free = || cluster.intent.claims().of_slot(service, task, slot.1).is_empty();
         if cluster.intent.has_homes() {
-            return has_holder && is_free();
+            return (has_holder && is_free()).then_some(Wait::OtherWriter);
         }
 
         let has_path = task.container.classified().any(|(_, class)| matches!(class, MountClass::HostPath(_)));
-        let Some(until) = self.takeover.began.map(|began| began + FORMAT_WAIT) else { return false };
+        let until = self.takeover.began? + FORMAT_WAIT;
         let is_own = self.takeover.resident.contains(&slot) || self.ran_here_last(slot);
         let existed = self.takeover.known_at_start.contains(&service.id);
         let may_rise = now.mono < until && !cluster.intent.is_format_held();
@@ -135,8 +146,20 @@ impl Agent {
         if waits {
             wake(&mut self.wake_at, until);
         }
-        waits
+        waits.then_some(Wait::VolumeElsewhere)
     }
+}
+
+/// Returns `true` if a task must exit before its slot moves, because what it writes as it stops would tie the slot.
+/// Redis, for example, may have all its data in memory until then.
+pub(super) fn may_write_at_stop(task: &Task, cluster: StateRef<'_>) -> bool {
+    task.has_anonymous_volume
+        && !task.report.state.is_final()
+        && cluster.intent.has_homes()
+        && cluster
+            .intent
+            .service(&task.report.service)
+            .is_some_and(|it| is_tied_by_changes(it) && it.spec.stops_first())
 }
 
 /// Returns `true` if a changed anonymous volume ties the service to its node.
@@ -144,7 +167,7 @@ fn is_tied_by_changes(service: &Service) -> bool {
     service.spec.mode == Mode::Replicated && service.spec.replicas == 1 && service.spec.stays_with_data()
 }
 
-/// Returns the other nodes that are up and have a changed anonymous volume of a service.
+/// Returns the other nodes that are up and have a changed anonymous volume of a service, or may be about to.
 fn other_holders(cluster: StateRef<'_>, service: ServiceId) -> impl Iterator<Item = NodeId> + '_ {
     let others = cluster.membership.others_up().iter().copied();
     others.filter(move |node| cluster.reports.of(node).is_some_and(|report| report.anonymous_data.contains(&service)))

@@ -4,9 +4,14 @@
 //! partial import for a complete one. It stays in the starting state, so it gets no traffic until its check passes.
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
+use super::reconcile::task_spec;
+use super::rolling::wake;
 use super::{Agent, AgentAction};
+use crate::clock::Now;
 use crate::id::TaskId;
+use crate::intent::model::service::{Service, TaskSpec};
 
 impl Agent {
     pub(super) fn mark_overdue(&mut self, id: TaskId) {
@@ -15,6 +20,25 @@ impl Agent {
         {
             self.actions.push_back(AgentAction::Report(task.report.clone()));
         }
+    }
+
+    /// Returns `true` if an update only gives an overdue task more time, which has not passed yet. That is the advice
+    /// of `shoal status`, and must not be what cuts the import short.
+    pub(super) fn may_finish_start(&mut self, now: Now, id: TaskId, service: &Service, next: &TaskSpec) -> bool {
+        let Some(task) = self.tasks.get_mut(&id).filter(|task| task.report.is_overdue()) else { return false };
+        let Some(own) = task_spec(service, task.report.revision) else { return false };
+
+        let start_period = |spec: &TaskSpec| spec.health.as_ref().and_then(|check| check.start_period_ms).unwrap_or(0);
+        let with_own_check = TaskSpec { health: own.health.clone(), force_update: own.force_update, ..next.clone() };
+        if with_own_check != *own || start_period(next) <= start_period(own) {
+            return false;
+        }
+
+        let until = *task.spared_since.get_or_insert(now.mono) + Duration::from_millis(start_period(next));
+        if now.mono < until {
+            wake(&mut self.wake_at, until);
+        }
+        now.mono < until
     }
 
     /// Counts the overdue tasks that a rollout monitors as failed. Only a rollback or another update stops them.

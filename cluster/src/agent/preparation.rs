@@ -126,7 +126,7 @@ impl Agent {
             }
 
             if let Some(node) = cluster.plan.assignments.get(&slot).filter(|node| **node != self.own)
-                && single_writer::stops_first(service, &goal)
+                && single_writer::exits_before_move(task, cluster, service, &goal)
                 && awaits_preparation(cluster, &self.own, node, goals.aim(service, slot.1, None).task)
             {
                 wake(&mut self.wake_at, now.mono + POLL_INTERVAL);

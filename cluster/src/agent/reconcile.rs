@@ -199,7 +199,7 @@ impl Agent {
             // A task that stops first cannot be kept if the move turns out to be a mistake.
             Some(node)
                 if handover::is_claim_stale(node, task, cluster)
-                    && single_writer::stops_first(service, &goals.of(service))
+                    && single_writer::exits_before_move(task, cluster, service, &goals.of(service))
                     && !self.must_go(report, cluster) =>
             {
                 Decision::Keep
@@ -214,7 +214,7 @@ impl Agent {
             Some(node) if self.is_succeeded(node, task, cluster, service, goals) => Decision::StopSoon,
             // No other node starts a job's slot while the slot runs here.
             Some(_) if job && self.must_go(report, cluster) => Decision::Stop,
-            Some(node) if !job && single_writer::stops_first(service, &goals.of(service)) => {
+            Some(node) if !job && single_writer::exits_before_move(task, cluster, service, &goals.of(service)) => {
                 self.decide_writer(now, task, node, cluster, service, goals)
             }
             // The slot may come back at once, even because of a report or a claim that this node makes in this turn.
@@ -268,7 +268,8 @@ impl Agent {
             for (id, state) in states {
                 let is_due = goals.reaches(service, slot.1) || goals.ends_canary(service, slot.1, before);
                 let stops = match state {
-                    TaskState::Accepted | TaskState::Preparing | TaskState::Starting => true,
+                    TaskState::Accepted | TaskState::Preparing => true,
+                    TaskState::Starting => !self.may_finish_start(now, id, service, aim.task),
                     TaskState::Running if self.keeps_running_tasks(cluster, service, aim, goals) => false,
                     TaskState::Running if !is_due || self.home_wait(cluster, service, slot.1, aim).is_some() => false,
                     TaskState::Running => {

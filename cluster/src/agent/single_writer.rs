@@ -9,6 +9,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::anonymous::may_write_at_stop;
 use super::handover::Decision;
 use super::preparation::awaits_preparation;
 use super::rolling::{Goals, wake};
@@ -119,6 +120,11 @@ pub(super) fn stops_first(service: &Service, goal: &Goal<'_>) -> bool {
     }
 
     service.spec.stops_first() && !mutation::on(Mutation::WritersOverlap) && startable_specs(goal).any(may_share_data)
+}
+
+/// Like [`stops_first`], but also for the reason that only the task's own node knows.
+pub(super) fn exits_before_move(task: &Task, cluster: StateRef<'_>, service: &Service, goal: &Goal<'_>) -> bool {
+    stops_first(service, goal) || may_write_at_stop(task, cluster)
 }
 
 /// Returns the specs that a node may start: the target, and the previous spec until the rollout has completed.

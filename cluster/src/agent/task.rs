@@ -34,6 +34,8 @@ pub(super) struct Task {
     /// The named volumes of this node that the task mounts.
     pub(super) volumes: Vec<VolumeName>,
     pub(super) written: Vec<Storage>,
+    /// Whether the task mounts an anonymous volume of its slot, changed or not.
+    pub(super) has_anonymous_volume: bool,
     /// Whether the task stops by itself when the daemon is silent.
     pub(super) has_lease: bool,
     /// Why the agent has stopped the task, if users would not expect the stop.
@@ -56,6 +58,8 @@ pub(super) struct Task {
     unhealthy: bool,
     /// Whether the task has been [overdue](super::overdue), and has not become healthy since.
     was_overdue: bool,
+    /// Since when an update has been waiting for this overdue task to become healthy.
+    pub(super) spared_since: Option<Instant>,
 }
 
 /// Marks a task of a rollout's target revision that is still being monitored.
@@ -95,6 +99,7 @@ impl Task {
             is_preparation: false,
             volumes: order.spec.container.volumes().cloned().collect(),
             written: order.spec.written_storage(),
+            has_anonymous_volume: false,
             has_lease: order.fenced,
             stop_reason: None,
             resources: order.resources.clone(),
@@ -107,6 +112,7 @@ impl Task {
             running_since: None,
             unhealthy: false,
             was_overdue: false,
+            spared_since: None,
         }
     }
 

@@ -168,6 +168,9 @@ impl World {
             AgentAction::ClaimVolume(name) => {
                 self.intent.claim_volume(1, &name);
             }
+            AgentAction::RecordFileSystem(home, id) => {
+                self.intent.record_file_system(1, &home, id);
+            }
             AgentAction::ClaimHome(home) => {
                 self.intent.claim_home(1, home);
             }

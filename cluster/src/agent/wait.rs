@@ -60,8 +60,8 @@ impl Agent {
         if self.is_held(cluster, service, aim.task, slot.1) {
             return Err(Wait::VolumeHeld);
         }
-        if self.awaits_claim(now, cluster, service, slot, aim.task) {
-            return Err(Wait::VolumeElsewhere);
+        if let Some(wait) = self.claim_wait(now, cluster, service, slot, aim.task) {
+            return Err(wait);
         }
         if let Some(wait) = self.home_wait(cluster, service, slot.1, aim) {
             return Err(wait);

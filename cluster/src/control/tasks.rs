@@ -163,6 +163,10 @@ fn run_action(ctx: &mut Context, action: AgentAction) {
             let entry = ctx.intent.claim_home(ctx.now.wall_ms, home);
             ctx.publish(entry);
         }
+        AgentAction::RecordFileSystem(home, id) => {
+            let entry = ctx.intent.record_file_system(ctx.now.wall_ms, &home, id);
+            ctx.publish_all(entry);
+        }
         AgentAction::Complete(service, revision, slot) => {
             let entry = ctx.intent.complete(ctx.now.wall_ms, &service, revision, slot);
             ctx.publish(entry);

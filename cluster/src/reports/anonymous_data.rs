@@ -1,4 +1,4 @@
-//! Reports the services whose slots have changed anonymous volumes on a node.
+//! Reports the services whose slots have changed anonymous volumes on a node, or may change them as they stop.
 //!
 //! Rebalancing leaves such services alone, and a single replica waits for that node's claim.
 

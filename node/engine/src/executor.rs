@@ -404,6 +404,9 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     };
     // This must precede all changes of state, because the agent stops tasks that it does not know.
     executor.emit(TaskEvent::Recovered(orders.iter().map(|order| (order.clone(), state(order))).collect()));
+    for order in &orders {
+        anonymous::announce(executor, order.id);
+    }
 
     let mut stops = HashMap::new();
     for (order, observer) in orders.into_iter().zip(observers) {
@@ -515,6 +518,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     anonymous::keep_nested(executor, order);
     let of_slot = anonymous::mounts(&executor.views.borrow(), order);
     volumes::create(executor, order, &of_slot).await.map_err(|error| (None, error))?;
+    anonymous::announce(executor, order.id);
     // The files must stay mounted until the container has bind-mounted them.
     let _files = TaskFiles::create(executor, order).await.map_err(|error| (None, error))?;
 

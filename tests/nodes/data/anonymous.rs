@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 
 use crate::support::hosts::Hosts;
-use crate::support::shell::{load_image_with_volume, wait_for_output};
+use crate::support::shell::{load_image_with_volume, shell, wait_for_output};
 use crate::support::{rows, until};
 
 pub(super) fn image_volume_outlives_its_tasks(hosts: &mut Hosts) -> Result<()> {
@@ -71,4 +71,23 @@ pub(super) fn only_an_untouched_volume_is_filled_again(hosts: &mut Hosts) -> Res
     }
     rows::check(first, "blog.1", "post")?;
     first.ok("service rm assets blog").map(drop)
+}
+
+/// Like Redis, the service `memory` has its data only in memory until it is stopped.
+pub(super) fn task_that_writes_as_it_stops_keeps_its_data(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    rows::set_first_two_nodes(hosts, "pause")?;
+    rows::create(first, "idle", "store:1")?;
+    let script = r#"trap "printf saved >/data/row; exit" TERM; sleep 10000 & wait"#;
+    shell(first, &format!("shoal service create --name memory --update-monitor 100ms store:1 sh -c '{script}'"))?;
+    rows::set_first_two_nodes(hosts, "active")?;
+
+    first.ok("node drain --force node3")?;
+    rows::wait_for_claim(first, "memory.1.", "node3")?;
+    hosts.settle("idle", 1)?;
+
+    first.ok("node update --availability active node3")?;
+    rows::check(first, "memory.1", "saved")?;
+    rows::check_only_on_third(first, "memory")?;
+    first.ok("service rm idle memory").map(drop)
 }

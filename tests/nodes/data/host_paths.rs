@@ -96,6 +96,11 @@ pub(super) fn task_waits_for_an_unmounted_disk(hosts: &mut Hosts) -> Result<()> 
     rows::create(&hosts.hosts[0], "vault", &format!("{mount} box:1"))?;
     rows::check(&hosts.hosts[0], "vault.1", "key")?;
 
+    // After an operator has placed a home, its node must learn again which disk has the files.
+    hosts.hosts[0].ok("volume place --force vault.1.host.srv.vault node3")?;
+    hosts.agree()?;
+    hosts.hosts[0].ok("service restart vault")?;
+
     // The machine starts without the disk, so the path is the empty directory below it.
     hosts.hosts[2].shut_down()?;
     hosts.hosts[2].up(&[])?;

@@ -32,7 +32,8 @@ pub struct Home {
     /// The path on the host, without a trailing slash. Its templates are not expanded.
     pub path: String,
     pub kind: HomeKind,
-    /// The id of the file system that had the path. `None` if an operator has chosen the node.
+    /// The id of the file system that last had the path. `None` if no task has started since an operator has chosen
+    /// the node.
     pub file_system: Option<u64>,
 }
 

@@ -4,6 +4,7 @@ use std::assert_matches;
 use std::time::Duration;
 
 use shoal_cluster::intent::model::deployment::Deployment;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::{ServiceSpec, anonymous};
@@ -14,6 +15,7 @@ use super::{
     NOWHERE, allow_moves, deploy, manager, nodes_of, power_off, power_on, remove, run, service, starts, try_update,
     update,
 };
+use crate::rebalancing::set_availability;
 use crate::support::releases::{MINUTE, set_release};
 use crate::support::{World, node_id, spec};
 
@@ -113,6 +115,31 @@ fn new_named_volume_is_created_next_to_the_changed_volume() {
 
     power_on(&mut world, node);
     assert_eq!((nodes_of(&world, "db"), world.views(0).volumes[&name]), (vec![node], node_id(node)));
+}
+
+#[test]
+fn drained_task_moves_only_if_it_writes_nothing_as_it_stops() {
+    for writes_at_stop in [true, false] {
+        let (mut world, node) = running(1, false);
+        world.add_image_volumes(node, writes_at_stop);
+        world.run(Duration::from_secs(1));
+
+        set_availability(&mut world, node, Availability::Drain);
+        world.run(MINUTE);
+        let started: usize = starts(&world).iter().sum();
+        let expected = if writes_at_stop { (0, 1, 1) } else { (1, 2, 0) };
+        assert_eq!((nodes_of(&world, "db").len(), started, claimed(&world)), expected);
+    }
+}
+
+#[test]
+fn task_that_has_written_nothing_yet_fails_over() {
+    let (mut world, node) = running(1, false);
+    world.add_image_volumes(node, true);
+    world.run(Duration::from_secs(1));
+
+    power_off(&mut world, node);
+    assert_eq!(nodes_of(&world, "db").len(), 1);
 }
 
 #[test]

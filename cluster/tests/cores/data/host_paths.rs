@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_cluster::plan::host_paths::PathObstacle;
 use shoal_cluster::reports::host_paths::PathState;
 use shoal_cluster::reports::waits::Wait;
-use shoal_cluster::{Command, CommandError};
+use shoal_cluster::{Command, CommandError, Input, TaskEvent};
 
 use super::{
     NOWHERE, allow_many_writers, allow_moves, deploy, homes, nodes_of, power_off, power_on, reader, remove, run,
@@ -159,6 +159,23 @@ fn readers_and_jobs_follow_the_writer() {
         assert_eq!(starts(&world).iter().sum::<usize>(), 4, "no task has started on another node first");
         assert_eq!(homes(&world).get("backup.all.reads.srv"), Some(&node));
     }
+}
+
+#[test]
+fn home_has_the_last_file_system_that_its_node_has_found_since_it_was_placed() {
+    let mut world = with_home();
+    let home = VolumeName::new(HOME).unwrap();
+    let recorded = |world: &mut World| world.views(0).homes[&home].1.file_system;
+    assert_eq!(recorded(&mut world), Some(2));
+
+    for (node, id, expected) in [(2, 7, Some(7)), (1, 8, Some(7))] {
+        world.input(node, Input::Task(TaskEvent::FoundFileSystem { home: home.clone(), id }));
+        world.run(MINUTE);
+        assert_eq!(recorded(&mut world), expected, "node {node}");
+    }
+
+    run(&mut world, Command::PlaceVolume { name: home.clone(), node: node_id(2) });
+    assert_eq!(recorded(&mut world), None);
 }
 
 #[test]

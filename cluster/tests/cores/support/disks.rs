@@ -6,7 +6,7 @@ use shoal_cluster::intent::model::service::anonymous;
 use shoal_cluster::intent::model::service::container::{MountSource, VolumeName};
 use shoal_cluster::plan::host_paths::HomeChoices;
 use shoal_cluster::reports::host_paths::{PathFinding, PathKey, PathState};
-use shoal_cluster::{Input, TaskOrder};
+use shoal_cluster::{Input, TaskEvent, TaskId, TaskOrder};
 
 use super::World;
 
@@ -16,6 +16,8 @@ pub struct Files {
     paths: BTreeMap<String, PathState>,
     /// The anonymous volumes to which tasks have written.
     changed_volumes: BTreeSet<VolumeName>,
+    /// The tasks with a `VOLUME /data`, and whether each writes there when it is stopped.
+    writes_at_stop: BTreeMap<TaskId, bool>,
     /// The findings that the running core has been sent.
     findings: BTreeMap<PathKey, PathFinding>,
 }
@@ -55,6 +57,27 @@ impl World {
                 node.files.changed_volumes.insert(name);
             }
             self.report_changed_volumes(number);
+        }
+    }
+
+    /// Gives a node's running tasks a `VOLUME /data`, which they change at most when they are stopped.
+    pub fn add_image_volumes(&mut self, number: usize, writes_at_stop: bool) {
+        for id in Vec::from_iter(self.nodes[number].containers.keys().copied()) {
+            self.nodes[number].files.writes_at_stop.insert(id, writes_at_stop);
+            self.input(number, Input::Task(TaskEvent::HasAnonymousVolume(id)));
+        }
+    }
+
+    /// Lets a task that is being stopped write its last files.
+    pub(super) fn write_at_stop(&mut self, number: usize, id: &TaskId) {
+        let node = &mut self.nodes[number];
+        if let Some(order) = node.containers.get(id)
+            && node.files.writes_at_stop.remove(id) == Some(true)
+        {
+            let name = anonymous::volume_name(&order.service_name, &order.service, order.slot, "/data");
+            node.files.changed_volumes.insert(name);
+            let changed = node.files.changed_volumes.clone();
+            self.later(number, Input::ChangedVolumes(changed));
         }
     }
 

@@ -353,6 +353,7 @@ impl World {
             }
             TaskCommand::Prepare(order) => self.later(number, Input::Task(TaskEvent::Prepared(order.id))),
             TaskCommand::Stop(id) | TaskCommand::Drain(id) => {
+                self.write_at_stop(number, &id);
                 self.nodes[number].containers.remove(&id);
                 let ended = TaskEvent::Ended { id, exit_code: Some(0), error: String::new() };
                 self.later(number, Input::Task(ended));

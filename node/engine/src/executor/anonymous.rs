@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::service::anonymous;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::mounts::MountClass;
-use shoal_cluster::{TaskId, TaskOrder, Views};
+use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerState, ContainerStatus};
 use shoal_sys::error_chain::chain;
 use tokio::task::spawn_blocking;
@@ -158,6 +158,13 @@ pub(super) async fn open(executor: &Executor, task: TaskId, mounts: &[SlotMount]
         }
     }
     Ok(())
+}
+
+/// Tells the core if a task has been given a volume of its slot.
+pub(super) fn announce(executor: &Executor, task: TaskId) {
+    if !executor.volumes.anonymous.of_task(task).is_empty() {
+        executor.emit(TaskEvent::HasAnonymousVolume(task));
+    }
 }
 
 /// Returns whether a volume has changed. If it has, waits until no task mounts it.

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::address::Addresses;
@@ -19,6 +19,9 @@ use super::Executor;
 use super::lifecycle::Step;
 use crate::container::config::ContainerConfig;
 use crate::container::health::{Health, HealthStatus, Monitor, Schedule};
+
+/// How long it may take until a write to a new anonymous volume has been noticed.
+const NOTICE_TIME: Duration = Duration::from_secs(3);
 
 /// The health of this node's tasks.
 #[derive(Debug)]
@@ -99,13 +102,11 @@ pub(super) fn resolve(of_service: Option<&HealthCheck>, config: &ContainerConfig
     }
 }
 
-/// Returns `true` if a task can write files that its successor would find.
+/// Returns `true` if a task can write files that its successor would find, apart from those in anonymous volumes.
 fn writes_data(container: &ContainerOptions) -> bool {
     container.classified().any(|(mount, class)| match class {
-        MountClass::Volume(_) | MountClass::Anonymous | MountClass::HostPath(_) | MountClass::Share(_) => {
-            mount.keeps_writes()
-        }
-        MountClass::NotData | MountClass::HostObject | MountClass::HostFiles(_) => false,
+        MountClass::Volume(_) | MountClass::HostPath(_) | MountClass::Share(_) => mount.keeps_writes(),
+        MountClass::NotData | MountClass::HostObject | MountClass::HostFiles(_) | MountClass::Anonymous => false,
     })
 }
 
@@ -129,7 +130,11 @@ pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: im
     let mut on_healthy = (status == HealthStatus::Starting).then_some(on_healthy);
     states.begin(order.id, status);
 
-    let has_data = writes_data(&order.spec.container);
+    let writes_data = writes_data(&order.spec.container);
+    let slot_volumes = &executor.volumes.anonymous;
+    let anonymous = slot_volumes.of_task(order.id);
+    let mut unhealthy_since = None;
+    let mut is_overdue = false;
     let mut last_status = status;
     let probing = monitor.run(Health { status, ..Health::default() }, |health| {
         states.record(&order.id, health);
@@ -149,10 +154,13 @@ pub(super) async fn watch(executor: &Executor, order: &TaskOrder, on_healthy: im
 
         if health.status == HealthStatus::Unhealthy {
             let has_been_healthy = on_healthy.is_none();
-            if has_been_healthy || !has_data {
+            let has_data = writes_data || anonymous.iter().any(|name| !slot_volumes.is_unchanged(name));
+            let unhealthy_for = unhealthy_since.get_or_insert_with(Instant::now).elapsed();
+            let may_have_written = !anonymous.is_empty() && unhealthy_for < NOTICE_TIME;
+            if has_been_healthy || !(has_data || may_have_written) {
                 return ControlFlow::Break(());
             }
-            if has_changed {
+            if has_data && !std::mem::replace(&mut is_overdue, true) {
                 tracing::warn!(task = %order.id, "a task has never been healthy, but keeps running as it has data");
                 executor.emit(TaskEvent::Overdue(order.id));
             }

@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::service::mounts::MountClass;
 use shoal_cluster::plan::host_paths::PathCheck;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::host_paths::{PathFinding, PathKey, PathState};
-use shoal_cluster::{TaskId, TaskOrder};
+use shoal_cluster::{TaskEvent, TaskId, TaskOrder};
 use shoal_sys::{host_path, supervisor};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -163,9 +163,18 @@ async fn missing_disk(
     }
 
     let finding = host_path::inspect(Path::new(path), host_path::START_TIMEOUT).await;
+    let finding = finding.map_err(|hung| hung.to_string())?;
     let node = &executor.node_name;
-    match unmounted(home, finding.map_err(|hung| hung.to_string())?) {
-        None => Ok(None),
+    match unmounted(home, finding) {
+        None => {
+            // The files may have been copied to this node or to a larger disk, which must be mounted from now on.
+            if let Some(id) = finding.file_system.filter(|id| home.file_system != Some(*id))
+                && matches!(finding.state, PathState::Empty | PathState::Filled)
+            {
+                executor.emit(TaskEvent::FoundFileSystem { home: name.clone(), id });
+            }
+            Ok(None)
+        }
         Some(Unmounted::Disk) => Ok(Some(format!(
             "the data in {path} is missing, because the path is empty and on another file system (mount its disk, or \
              start empty with `shoal volume place --force {name} {node}`)"

@@ -79,8 +79,8 @@ pub(super) fn longer_start_period(views: &Views, service: &Service, slot: u32) -
     let edit = Edit::Set("healthcheck.start_period", &period);
     let change = Change::update(&service.spec, &format!("--health-start-period {period}"), &[edit]);
     let purpose = format!(
-        "An update stops the task, so let it finish any import first. `shoal why {}` shows the output of the check. \
-         If the task only needs more time, raise start_period",
+        "`shoal why {}` shows the output of the check. Any other update stops the task, even during an import. If it \
+         only needs more time, raise start_period",
         name(views, service, slot)
     );
     Fix::change(&purpose, change)
