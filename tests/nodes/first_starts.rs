@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::support::harness::{self, named_by_function};
@@ -67,6 +67,14 @@ fn overdue_task(host: &Host, service: &str, earlier: &str) -> Result<String> {
     })
 }
 
+fn starting_task(host: &Host, service: &str) -> Result<String> {
+    until(&format!("{service} has a starting task"), || {
+        let tasks = tasks(&host.node, service)?;
+        let found = in_state(&tasks, "starting").into_iter().find_map(|task| task["ID"].as_str());
+        found.map(str::to_owned).with_context(|| format!("{tasks:#?}"))
+    })
+}
+
 fn wait_for_text(host: &Host, line: &str, part: &str) -> Result<()> {
     until(&format!("`shoal {line}` prints {part:?}"), || {
         let printed = text(&host.node.command(line)?);
@@ -97,20 +105,25 @@ fn health_check_spares_a_first_import(hosts: &mut Hosts) -> Result<()> {
 
 fn longer_start_period_lets_the_import_finish(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
-    create(first, "patient", "--detach", &CHECK)?;
-    let importer = overdue_task(first, "patient", "")?;
+    create(first, "late", "--detach", &CHECK)?;
+    create(first, "early", "--detach --health-start-period 4m --health-start-interval 200ms", &CHECK)?;
+    let importers = [("late", overdue_task(first, "late", "")?), ("early", starting_task(first, "early")?)];
 
-    first.ok("service update --detach --health-start-period 5m patient")?;
+    for (service, _) in &importers {
+        first.ok(&format!("service update --detach --health-start-period 5m {service}"))?;
+    }
     thread::sleep(QUIET);
-    ensure!(overdue_task(first, "patient", "")? == importer, "the update has stopped the import");
 
-    first.ok("exec patient.1 touch /data/ready")?;
-    until("the update has replaced the healthy task", || {
-        let tasks = tasks(&first.node, "patient")?;
-        ensure!(in_state(&tasks, "running").iter().any(|task| task["ID"] != importer), "{tasks:#?}");
-        Ok(())
-    })?;
-    first.ok("service rm patient").map(drop)
+    for (service, importer) in importers {
+        ensure!(starting_task(first, service)? == importer, "the update has stopped the import of {service}");
+        first.ok(&format!("exec {service}.1 touch /data/ready"))?;
+        until("the update has replaced the healthy task", || {
+            let tasks = tasks(&first.node, service)?;
+            ensure!(in_state(&tasks, "running").iter().any(|task| task["ID"] != importer), "{tasks:#?}");
+            Ok(())
+        })?;
+    }
+    first.ok("service rm early late").map(drop)
 }
 
 fn untouched_anonymous_volume_spares_no_task(hosts: &mut Hosts) -> Result<()> {

@@ -22,10 +22,10 @@ impl Agent {
         }
     }
 
-    /// Returns `true` if an update only gives an overdue task more time, which has not passed yet. That is the advice
-    /// of `shoal status`, and must not be what cuts the import short.
+    /// Returns `true` if an update only gives a starting task more time, which has not passed yet. That is the advice
+    /// of `shoal status` for an overdue task, and must not be what cuts an import short.
     pub(super) fn may_finish_start(&mut self, now: Now, id: TaskId, service: &Service, next: &TaskSpec) -> bool {
-        let Some(task) = self.tasks.get_mut(&id).filter(|task| task.report.is_overdue()) else { return false };
+        let Some(task) = self.tasks.get_mut(&id) else { return false };
         let Some(own) = task_spec(service, task.report.revision) else { return false };
 
         let start_period = |spec: &TaskSpec| spec.health.as_ref().and_then(|check| check.start_period_ms).unwrap_or(0);
