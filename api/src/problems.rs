@@ -82,6 +82,8 @@ pub enum ProblemKind {
     BackupDamaged,
     /// A repository has several branches, so a restore cannot tell which backup is meant.
     BackupDiverged,
+    /// A volume without a schedule has replaced an anonymous volume that has one.
+    BackupMissing,
     /// Another service holds a published port or an HTTPS route.
     EndpointConflict,
     WriteConflict,
@@ -137,7 +139,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 50] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -170,6 +172,7 @@ impl ProblemKind {
         Self::BackupOverdue,
         Self::BackupDamaged,
         Self::BackupDiverged,
+        Self::BackupMissing,
         Self::EndpointConflict,
         Self::WriteConflict,
         Self::WriteDiscarded,
@@ -224,6 +227,7 @@ impl ProblemKind {
             Self::BackupOverdue => "backup-overdue",
             Self::BackupDamaged => "backup-damaged",
             Self::BackupDiverged => "backup-diverged",
+            Self::BackupMissing => "backup-missing",
             Self::EndpointConflict => "endpoint-conflict",
             Self::WriteConflict => "write-conflict",
             Self::WriteDiscarded => "write-discarded",
@@ -287,6 +291,7 @@ impl ProblemKind {
             | Self::BackupOverdue
             | Self::BackupDamaged
             | Self::BackupDiverged
+            | Self::BackupMissing
             | Self::FormatHeld
             | Self::CertificateExpiring
             | Self::AlertsFailing

@@ -87,7 +87,7 @@ pub fn current(cluster: &ClusterAccess, views: &Views) -> Vec<Problem> {
 }
 
 /// Returns the problems that do not depend on the node which is asked.
-fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
+pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = nodes::all(views);
     problems.extend(standing::failover_waiting(views));
     problems.extend(managers::none_left(views));

@@ -72,6 +72,16 @@ impl<'a> Claims<'a> {
         service.uses_anonymous(task, slot, volume, |named| !self.volumes.contains_key(named))
     }
 
+    /// Returns the named volume that has taken the place of a slot's anonymous volume.
+    pub fn heir(self, service: &Service, task: &TaskSpec, slot: u32, volume: &VolumeName) -> Option<VolumeName> {
+        if !service.uses_anonymous(task, slot, volume, |_| true) {
+            return None;
+        }
+
+        let mut named = self.named_of_slot(task, slot).into_iter().map(|(name, _)| name);
+        named.find(|heir| !service.uses_anonymous(task, slot, volume, |other| other != heir))
+    }
+
     /// Returns the home that applies to a slot's mount, with its name and its node.
     pub fn home(
         self,

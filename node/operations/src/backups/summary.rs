@@ -128,7 +128,7 @@ pub fn ago(time_ms: u64, now_ms: u64) -> String {
     format!("{} ago", duration(Duration::from_millis(now_ms.saturating_sub(time_ms))).to_lowercase())
 }
 
-fn schedules_of<'a>(views: &'a Views, volume: &VolumeName) -> impl Iterator<Item = &'a BackupSchedule> {
+pub(crate) fn schedules_of<'a>(views: &'a Views, volume: &VolumeName) -> impl Iterator<Item = &'a BackupSchedule> {
     views.backups.schedules.iter().filter(move |schedule| schedule.spec.volume.as_ref() == Some(volume))
 }
 

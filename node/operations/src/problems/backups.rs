@@ -1,20 +1,23 @@
-//! Finds the backups that have failed, are overdue, cannot be read or have diverged.
+//! Finds the backups that have failed, are overdue, cannot be read, have diverged or save a replaced volume.
 
 use std::collections::BTreeMap;
 
 use shoal_api::backups::{BackupState, ShownSchedule, subject};
 use shoal_api::problems::{Problem, ProblemKind};
+use shoal_cluster::intent::model::backups::BackupSchedule;
 use shoal_cluster::plan::backups::Status;
 use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, problem};
-use crate::backups::summary::{ago, show};
+use crate::backups::summary::{ago, schedules_of, show};
+use crate::volumes::anonymous;
 
 pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
     views.backups.schedules.iter().flat_map(move |schedule| {
         let status = views.backup_status(schedule, now_ms);
         let shown = show(views, schedule, now_ms);
-        [damaged(&shown), diverged(&shown), missing(&status, shown, now_ms)].into_iter().flatten()
+        let found = [replaced(views, schedule, &shown), damaged(&shown), diverged(&shown)];
+        found.into_iter().chain([missing(&status, shown, now_ms)]).flatten()
     })
 }
 
@@ -25,6 +28,19 @@ pub(super) fn volume_holders(views: &Views, now_ms: u64) -> BTreeMap<String, Nod
         Some((name(&show(views, schedule, now_ms)), *holder))
     });
     holders.collect()
+}
+
+fn replaced(views: &Views, schedule: &BackupSchedule, shown: &ShownSchedule) -> Option<Problem> {
+    let old = schedule.spec.volume.as_ref()?;
+    let new = anonymous::replacement(views, old).filter(|new| schedules_of(views, new).next().is_none())?;
+    let summary = format!("Volume {new} has no backup schedule");
+    let cause = format!("It has replaced the anonymous volume {old}, whose backups do not contain any later changes.");
+    let pause = if shown.pause_ms.is_some() { "--pause " } else { "" };
+    let fix = Fix::new(
+        "Back up the new volume, and then remove the old schedule with `shoal backup unschedule`:",
+        format!("shoal backup schedule --target {} {pause}{new}", shown.target),
+    );
+    Some(problem(ProblemKind::BackupMissing, &name(shown), &summary, &cause, fix))
 }
 
 fn damaged(shown: &ShownSchedule) -> Option<Problem> {

@@ -63,6 +63,15 @@ pub(crate) fn successor(views: &Views, name: &VolumeName) -> Option<VolumeName> 
     VolumeName::new(&format!("{start}.{path}")).ok()
 }
 
+/// Returns the volume that a service now mounts in place of an anonymous volume, once that volume has a claim.
+pub(crate) fn replacement(views: &Views, name: &VolumeName) -> Option<VolumeName> {
+    let (owner, slot) = anonymous::owner(name)?;
+    let service = views.services.named(owner.as_str())?;
+    let current = successor(views, name).unwrap_or_else(|| name.clone());
+    let found = views.claims().heir(service, views.effective(service).1, slot, &current).unwrap_or(current);
+    (found != *name && views.volumes.contains_key(&found)).then_some(found)
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use shoal_cluster::ServiceId;
@@ -94,6 +103,30 @@ pub(crate) mod tests {
 
         views.volumes.insert(name.clone(), node(2));
         assert_eq!((kept(&views), used(&views)), ([true, true], [false, true]));
+    }
+
+    #[test]
+    fn only_a_claimed_volume_at_the_same_path_is_a_replacement() {
+        let mut views = views();
+        let old = volume_of(&views.services[0], 1);
+        let [cache, data] = ["cache", "pgdata"].map(|name| VolumeName::new(name).unwrap());
+        let mount =
+            |name: &VolumeName, target: &str| Mount { target: target.to_owned(), ..Mount::volume(name.clone()) };
+        views.volumes.extend([(old.clone(), node(1)), (cache.clone(), node(1))]);
+        views.services[0].spec.task.container.mounts = vec![mount(&cache, "/cache")];
+        assert_eq!(replacement(&views, &old), None);
+
+        let mut created_again = views.clone();
+        created_again.services[0].id = ServiceId([99; 16]);
+        assert_eq!(replacement(&created_again, &old), None);
+        let new = volume_of(&created_again.services[0], 1);
+        created_again.volumes.insert(new.clone(), node(1));
+        assert_eq!(replacement(&created_again, &old), Some(new));
+
+        views.services[0].spec.task.container.mounts.push(mount(&data, "/data"));
+        assert_eq!(replacement(&views, &old), None);
+        views.volumes.insert(data.clone(), node(1));
+        assert_eq!(replacement(&views, &old), Some(data));
     }
 
     #[test]

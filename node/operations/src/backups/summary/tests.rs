@@ -1,5 +1,6 @@
 //! Tests the state and the times of backup schedules, as users see them.
 
+use shoal_api::problems::ProblemKind;
 use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::backups::{BackupResult, BackupSpec, BackupSuccess, Findings, Retention};
 use shoal_cluster::intent::model::object::ObjectName;
@@ -10,6 +11,7 @@ use shoal_cluster::reports::standing::{Failover, Standing};
 use shoal_engine::testing::cluster::{node, views};
 
 use super::*;
+use crate::problems;
 use crate::volumes::anonymous::tests::volume_of;
 use crate::volumes::homes::tests::add_home;
 
@@ -73,6 +75,24 @@ fn anonymous_volume_needs_a_backup_like_a_named_volume() {
     assert_eq!(lost_volumes(&views, &views.services[0], 1), [named.clone(), anonymous.clone()]);
     assert!(Groups::of(&views).companions(&anonymous).contains(&named));
     assert!(Groups::of(&views).companions(&named).contains(&anonymous));
+}
+
+#[test]
+fn schedule_of_a_replaced_volume_is_a_problem() {
+    let mut views = scheduled(1, &[success(1, 5)]);
+    let named = VolumeName::new("data").unwrap();
+    let mount = Mount { target: "/data".to_owned(), ..Mount::volume(named) };
+    views.services[0].spec.task.container.mounts = vec![mount];
+
+    let of_named = views.backups.schedules.iter().next().unwrap().clone();
+    let mut of_anonymous = BackupSchedule { id: ObjectId([2; 16]), ..of_named.clone() };
+    of_anonymous.spec.volume = Some(volume_of(&views.services[0], 1));
+
+    for (schedules, expected) in [(vec![of_anonymous.clone()], true), (vec![of_named, of_anonymous], false)] {
+        views.backups.schedules = schedules.into_iter().collect();
+        let mut found = problems::of_cluster(&views, 10).into_iter();
+        assert_eq!(found.any(|problem| problem.kind == ProblemKind::BackupMissing), expected);
+    }
 }
 
 #[test]
