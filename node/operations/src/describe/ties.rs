@@ -127,9 +127,7 @@ impl Tie {
     pub fn remedy(&self) -> String {
         let label = format!("set the service label {REBALANCE_LABEL}=on");
         let of_path = match self.data() {
-            Data::Volume(name) | Data::Anonymous(name, None) => {
-                return format!("`shoal volume move {name} NODE` moves the slot with its data");
-            }
+            Data::Volume(name) | Data::Anonymous(name, None) => return move_command(name),
             Data::Anonymous(_, Some(target)) => {
                 return format!("if that is only a cache, mount a tmpfs at {target} to free the service");
             }
@@ -149,6 +147,10 @@ impl Tie {
     pub fn describe(&self, views: &Views, whom: &str) -> String {
         format!("{}; {}", self.cause(views, whom), self.remedy())
     }
+}
+
+pub(super) fn move_command(volume: &VolumeName) -> String {
+    format!("`shoal volume move {volume} NODE` moves the slot with its data")
 }
 
 /// Returns the homes of the host paths that services write on a node.

@@ -13,7 +13,7 @@ use shoal_cluster::{NodeId, Views};
 use shoal_engine::network::ports::shown;
 
 use super::names::{node_name, service_name};
-use super::ties::{Data, Tie};
+use super::ties::{self, Data, Tie};
 use super::{failover, homes, plugins};
 
 /// The maximum number of ports, and of services for each port, in one explanation.
@@ -98,6 +98,9 @@ fn waits_for_own(views: &Views, service: &Service, slot: u32) -> Option<String> 
 
     // A named volume cannot be moved from a node that is down.
     let is_down = obstacle == VolumeObstacle::NodeDown;
+    if !is_down && let Data::Anonymous(name, Some(_)) = tie.data() {
+        parts.push(ties::move_command(name));
+    }
     if !is_down || !tie.is_expected() {
         parts.push(tie.remedy());
     }

@@ -114,6 +114,20 @@ fn slot_that_waits_for_an_anonymous_volume_names_the_tmpfs() {
 }
 
 #[test]
+fn anonymous_volume_on_an_unsuitable_node_names_the_move() {
+    let mut views = views();
+    let db = &views.services[DB];
+    let volume = anonymous::volume_name(&db.spec.name, &db.id, 1, "/data");
+    views.volumes.insert(volume.clone(), node(2));
+    bind(&mut views, DB, 1, volume.clone(), 2);
+    Arc::make_mut(&mut Arc::make_mut(&mut views.inputs).nodes[1]).active = false;
+    views.assignments = Placement::of(Inputs::clone(&views.inputs)).assignments();
+
+    let reason = pending(&views);
+    assert!(reason.contains(&format!("`shoal volume move {volume} NODE`")), "{reason}");
+}
+
+#[test]
 fn slot_that_waits_for_a_home_is_not_told_to_move_it() {
     let mut views = views();
     add_volume(&mut views, DB, 3);
