@@ -78,16 +78,27 @@ pub(super) fn task_that_writes_as_it_stops_keeps_its_data(hosts: &mut Hosts) -> 
     let first = &hosts.hosts[0];
     rows::set_first_two_nodes(hosts, "pause")?;
     rows::create(first, "idle", "store:1")?;
-    let script = r#"trap "printf saved >/data/row; exit" TERM; sleep 10000 & wait"#;
-    shell(first, &format!("shoal service create --name memory --update-monitor 100ms store:1 sh -c '{script}'"))?;
-    rows::set_first_two_nodes(hosts, "active")?;
+    create_saver(hosts, "memory")?;
 
-    first.ok("node drain --force node3")?;
-    rows::wait_for_claim(first, "memory.1.", "node3")?;
-    hosts.settle("idle", 1)?;
-
-    first.ok("node update --availability active node3")?;
+    let printed = shell(first, "! shoal node drain node3")?;
+    ensure!(printed.contains("was cancelled") && printed.contains("memory cannot move"), "{printed}");
     rows::check(first, "memory.1", "saved")?;
     rows::check_only_on_third(first, "memory")?;
-    first.ok("service rm idle memory").map(drop)
+    hosts.settle("idle", 1)?;
+    first.ok("service rm idle memory")?;
+
+    create_saver(hosts, "mover")?;
+    first.ok("node drain --move-volumes node3")?;
+    rows::check(first, "mover.1", "saved")?;
+    first.ok("node update --availability active node3")?;
+    first.ok("service rm mover").map(drop)
+}
+
+/// Starts a task on the third node that writes its row only when it is stopped.
+fn create_saver(hosts: &Hosts, name: &str) -> Result<()> {
+    let script = r#"trap "printf saved >/data/row; exit" TERM; sleep 10000 & wait"#;
+    let create = format!("shoal service create --name {name} --update-monitor 100ms store:1 sh -c '{script}'");
+    rows::set_first_two_nodes(hosts, "pause")?;
+    shell(&hosts.hosts[0], &create)?;
+    rows::set_first_two_nodes(hosts, "active")
 }

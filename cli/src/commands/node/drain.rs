@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use bollard::models::NodeSpecAvailabilityEnum;
 use clap::Args;
 use shoal_api::storage::{BlockedService, DrainStatus, PlannedMove};
 use shoal_api::units::parse_duration;
@@ -59,34 +60,25 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
         );
     }
 
-    let moves = choose_moves(args, &status, client, output).await?;
-    let stopping = stopping(&status.blocked, &moves);
-    if !stopping.is_empty() && !args.force {
-        let question = format!("Drain {} anyway, and stop {}?", status.node, stopping.join(", "));
-        let has_volumes = !args.move_volumes && waiting(&status.blocked).any(|blocked| !blocked.volumes.is_empty());
-        ensure!(
-            ask(&question)?,
-            "{} is not safe to reboot, and nothing was changed: {} cannot move. Use {}--force to accept the downtime",
-            status.node,
-            stopping.join(", "),
-            if has_volumes { "--move-volumes to move the volumes, or " } else { "" }
-        );
-    }
-
-    // The volumes move first, so that their services keep running until their own copy begins.
-    for volume in moves.iter().filter_map(|planned| planned.volumes.first()) {
-        // Check again, because the previous move has changed the free space and the load of the nodes.
-        let relocation = relocation(args, volume);
-        let planned = relocation.check(client).await?;
-        relocation.run(&planned, client, output).await?;
-    }
-
+    let accepted = clear_way(args, &status, &[], client, output).await?;
+    let earlier = availability(args, client).await?;
     if !status.drained {
-        let availability = Some(Availability::Drain);
-        store(&NodeUpdateArgs { availability, node: args.node.clone(), ..NodeUpdateArgs::default() }, client).await?;
+        set_availability(args, Availability::Drain, client).await?;
     }
 
-    let status = wait(args, client, output).await?;
+    // A task can write its first data as it stops, and is tied to the node only from then on.
+    let mut status = wait(args, client, output).await?;
+    if stopping(&status.blocked, &[]).iter().any(|service| !accepted.contains(service)) {
+        if let Err(error) = clear_way(args, &status, &accepted, client, output).await {
+            if earlier != Availability::Drain {
+                set_availability(args, earlier, client).await?;
+                output.note(&format!("The drain of {} was cancelled, so that its services run again", status.node));
+            }
+            return Err(error);
+        }
+        status = wait(args, client, output).await?;
+    }
+
     let node = &status.node;
     for blocked in waiting(&status.blocked) {
         output.warning(format!("{} has {} task(s) that wait for {node}", blocked.service, blocked.tasks));
@@ -97,10 +89,6 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
             status.images.join(", ")
         ));
     }
-    let unexpected = |blocked: &&BlockedService| blocked.remaining == 0 && !stopping.contains(&blocked.service);
-    if let Some(blocked) = waiting(&status.blocked).find(unexpected).filter(|_| !args.force) {
-        bail!("{node} is drained, but {}", blocked.describe());
-    }
 
     match majority_risk(&status) {
         Some(risk) => output.line(&format!("{node} is drained, but {risk}."))?,
@@ -108,6 +96,60 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     }
     output.note(&format!("To use it again, run: shoal node update --availability active {node}"));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Moves the volumes that the user wants to move, and returns the services that stop nevertheless. Fails unless the
+/// user accepts that. The services in `accepted` are skipped.
+async fn clear_way(
+    args: &DrainArgs,
+    status: &DrainStatus,
+    accepted: &[String],
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<Vec<String>> {
+    let mut blocked = status.blocked.clone();
+    blocked.retain(|blocked| !accepted.contains(&blocked.service));
+
+    let moves = choose_moves(args, status, &blocked, client, output).await?;
+    let stopping = stopping(&blocked, &moves);
+    if !stopping.is_empty() && !args.force {
+        let question = format!("Drain {} anyway, and stop {}?", status.node, stopping.join(", "));
+        let has_volumes = !args.move_volumes && waiting(&blocked).any(|blocked| !blocked.volumes.is_empty());
+        ensure!(
+            ask(&question)?,
+            "{}: {} cannot move. Use {}--force to accept the downtime",
+            refusal(status),
+            stopping.join(", "),
+            if has_volumes { "--move-volumes to move the volumes, or " } else { "" }
+        );
+    }
+
+    // The volumes move before the drain, so that their services keep running until their own copy begins.
+    for volume in moves.iter().filter_map(|planned| planned.volumes.first()) {
+        // Check again, because the previous move has changed the free space and the load of the nodes.
+        let relocation = relocation(args, volume);
+        let planned = relocation.check(client).await?;
+        relocation.run(&planned, client, output).await?;
+    }
+    Ok(stopping)
+}
+
+fn refusal(status: &DrainStatus) -> String {
+    let outcome = if status.drained { "" } else { ", and nothing was changed" };
+    format!("{} is not safe to reboot{outcome}", status.node)
+}
+
+async fn availability(args: &DrainArgs, client: &Client) -> anyhow::Result<Availability> {
+    Ok(match client.node(&args.node).await?.spec.and_then(|spec| spec.availability) {
+        Some(NodeSpecAvailabilityEnum::DRAIN) => Availability::Drain,
+        Some(NodeSpecAvailabilityEnum::PAUSE) => Availability::Pause,
+        Some(NodeSpecAvailabilityEnum::ACTIVE | NodeSpecAvailabilityEnum::EMPTY) | None => Availability::Active,
+    })
+}
+
+async fn set_availability(args: &DrainArgs, availability: Availability, client: &Client) -> anyhow::Result<()> {
+    let update = NodeUpdateArgs { availability: Some(availability), node: args.node.clone(), ..Default::default() };
+    store(&update, client).await.map(drop)
 }
 
 fn majority_risk(status: &DrainStatus) -> Option<String> {
@@ -135,6 +177,7 @@ fn relocation<'a>(args: &'a DrainArgs, volume: &'a str) -> Relocation<'a> {
 async fn choose_moves(
     args: &DrainArgs,
     status: &DrainStatus,
+    blocked: &[BlockedService],
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<Vec<PlannedMove>> {
@@ -143,16 +186,14 @@ async fn choose_moves(
         return Ok(moves);
     }
 
-    for volume in status.blocked.iter().flat_map(|blocked| &blocked.volumes) {
+    for volume in blocked.iter().flat_map(|blocked| &blocked.volumes) {
         if moves.iter().any(|planned| planned.volumes.contains(volume)) {
             continue;
         }
         match relocation(args, volume).check(client).await {
             Ok(planned) if planned.volumes.is_empty() => bail!("--to must name another node than {}", status.node),
             Ok(planned) => moves.push(planned),
-            Err(error) if args.move_volumes && !args.force => {
-                bail!("{} is not safe to reboot, and nothing was changed: {error}", status.node)
-            }
+            Err(error) if args.move_volumes && !args.force => bail!("{}: {error}", refusal(status)),
             Err(error) => output.warning(error),
         }
     }
