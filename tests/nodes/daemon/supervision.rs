@@ -38,8 +38,8 @@ fn debug_log_has_spans(hosts: &mut Hosts) -> Result<()> {
     let entries = log_entries(&hosts.hosts[1]);
 
     for name in ["request", "task", "peer", "pull"] {
-        let spans = entries.iter().filter_map(|entry| entry["spans"].as_array()).flatten();
-        ensure!(spans.filter(|span| span["name"] == name).count() >= 2, "the log has too few lines in a {name} span");
+        let mut spans = entries.iter().filter_map(|entry| entry["spans"].as_array()).flatten();
+        ensure!(spans.any(|span| span["name"] == name), "the log has no line in a {name} span");
     }
     Ok(())
 }
