@@ -35,8 +35,8 @@ pub struct Claim {
     /// The port on which the tasks listen.
     pub target: u16,
     pub mode: PublishMode,
-    /// The loopback address to which the port is limited.
-    pub loopback: Option<IpAddr>,
+    /// The host address to which the port is limited.
+    pub address: Option<IpAddr>,
     /// The time of the claim, in milliseconds since the Unix epoch on the author's clock.
     pub since_ms: u64,
 }
@@ -80,7 +80,7 @@ pub fn ports(intent: &Intent) -> Ports {
                 service: service.id,
                 target: port.target,
                 mode: port.mode,
-                loopback: port.loopback(),
+                address: port.address(),
                 since_ms,
             };
             ranked.entry(outside).or_default().push((is_restored, claim));

@@ -3,8 +3,9 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 
 use crate::control::Context;
+use crate::control::upgrade::check_format;
 use crate::hash;
-use crate::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
+use crate::intent::model::service::network::{FORMAT_WITH_PORT_ADDRESSES, Outside, Port, Protocol, PublishMode};
 use crate::intent::model::service::port_ranges::time_steps;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::io::CommandError;
@@ -19,6 +20,10 @@ use crate::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST, Claim, PortError, holders, 
 pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut ServiceSpec) -> Result<(), CommandError> {
     if spec.endpoint.ports.is_empty() {
         return Ok(());
+    }
+
+    if spec.endpoint.ports.iter().filter_map(Port::address).any(|address| !address.is_loopback()) {
+        check_format(ctx, FORMAT_WITH_PORT_ADDRESSES)?;
     }
 
     let claims = ports(&ctx.intent);

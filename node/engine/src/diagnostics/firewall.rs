@@ -12,7 +12,7 @@ use shoal_sys::error_chain::chain;
 
 /// Ports in host mode are included, because their tasks can move to this node at any time.
 pub fn needs(views: &Views, overlay: &Overlay) -> Needs {
-    let public = views.ports.iter().filter(|(_, claims)| claims.iter().any(|claim| claim.loopback.is_none()));
+    let public = views.ports.iter().filter(|(_, claims)| claims.iter().any(|claim| claim.address.is_none()));
     let mut published: BTreeSet<_> = public.map(|(outside, _)| *outside).collect();
     if !views.https.is_empty() {
         published.extend([(Protocol::Tcp, HTTP_PORT), (Protocol::Tcp, HTTPS_PORT)]);

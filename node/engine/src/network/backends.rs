@@ -230,7 +230,7 @@ impl Port<'_> {
         let labels = &self.service.spec.labels;
         ServedPort {
             service: self.service.spec.name.to_string(),
-            loopback: self.claim.loopback,
+            loopback: self.claim.address,
             live: views.settled.then(|| live.flat_map(|task| task.report.addresses.iter()).collect()),
             forwarded: ForwardedPort {
                 is_held: true,
@@ -238,7 +238,7 @@ impl Port<'_> {
                 prefers_local: labels::prefers_local(labels),
                 has_sessions: labels::has_sessions(labels),
                 // The clients of a loopback port are on this machine, and the list is meant for other machines.
-                allowed: if self.claim.loopback.is_some() { None } else { labels::allowed(labels) },
+                allowed: if self.claim.address.is_some_and(|address| address.is_loopback()) { None } else { labels::allowed(labels) },
                 backends,
             },
         }

@@ -286,7 +286,7 @@ impl Privileges {
                 self.add(
                     Class::Fixed,
                     format!("the published port {published}:{target}"),
-                    &(protocol, mode, port.loopback()),
+                    &(protocol, mode, port.address()),
                 );
             }
         }

@@ -24,7 +24,7 @@ fn contested() -> Views {
         service,
         target: port.target,
         mode: port.mode,
-        loopback: None,
+        address: None,
         since_ms,
     };
     let wanted = vec![claim(DB, &shared, 1), claim(WEB, &shared, 2)];

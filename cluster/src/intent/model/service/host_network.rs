@@ -36,9 +36,9 @@ pub(super) fn check(spec: &ServiceSpec) -> Result<(), SpecError> {
     } else if spec.endpoint.ports.iter().any(|port| port.mode == PublishMode::Ingress) {
         "a container on the host network cannot be connected to the ingress network: remove the published ports, \
          because its tasks listen directly on the ports of their nodes"
-    } else if spec.endpoint.ports.iter().any(|port| port.loopback().is_some()) {
-        "a port on the host network cannot be limited to a loopback address: remove the port, and configure the \
-         program to listen on that address"
+    } else if spec.endpoint.ports.iter().any(|port| port.address().is_some()) {
+        "a port on the host network cannot be limited to an address: remove the port, and configure the program \
+         to listen on that address"
     } else {
         return Ok(());
     };

@@ -15,6 +15,10 @@ use crate::intent::model::object::ObjectName;
 use crate::limits::{ATTACHMENTS_MAX, BASE_PORTS_MAX, NAME_BYTES_MAX, PORTS_MAX};
 use crate::name::Name;
 
+/// The first format in which a port can be limited to any host address. Earlier releases know only loopback addresses,
+/// and would open the port to everyone.
+pub const FORMAT_WITH_PORT_ADDRESSES: u16 = 19;
+
 /// A service's attachment to one network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
@@ -63,7 +67,7 @@ pub enum EndpointMode {
 /// A published port of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// An optional name, which may be empty. It can end with a loopback address, see [`split_port_name`].
+    /// An optional name, which may be empty. It can end with a host address, see [`split_port_name`].
     pub name: String,
     pub protocol: Protocol,
     /// The port on which the tasks listen. Never 0.
@@ -122,24 +126,42 @@ impl Port {
         (self.published != 0 && self.protocol != Protocol::Sctp).then_some((self.protocol, self.published))
     }
 
-    /// Returns the loopback address to which the port is limited, or `None` if it is open on all addresses.
-    pub fn loopback(&self) -> Option<IpAddr> {
+    /// Returns the host address to which the port is limited, or `None` if it is open on all addresses.
+    pub fn address(&self) -> Option<IpAddr> {
         split_port_name(&self.name).1
+    }
+
+    /// Limits the port to a host address, or opens it on all addresses. The rest of its name stays.
+    pub fn set_address(&mut self, address: Option<IpAddr>) {
+        self.name = join_port_name(split_port_name(&self.name).0, address);
+    }
+
+    /// Returns the loopback address to which the port is limited.
+    pub fn loopback(&self) -> Option<IpAddr> {
+        self.address().filter(IpAddr::is_loopback)
     }
 }
 
-/// Splits a port's name such as `sql@127.0.0.1` into the name itself and the loopback address.
+/// Splits a port's name such as `sql@127.0.0.1` into the name itself and the host address.
 ///
 /// Docker's API has no field for the address. Unlike a label, the name stays with its port in every update, merge and
 /// rollback, so none of them can make the port public by accident.
 pub fn split_port_name(text: &str) -> (&str, Option<IpAddr>) {
     if let Some((name, address)) = text.rsplit_once('@')
         && let Ok(address) = address.parse::<IpAddr>()
-        && address.is_loopback()
     {
-        return (name, Some(address));
+        let address = address.to_canonical();
+        return (name, (!address.is_unspecified()).then_some(address));
     }
     (text, None)
+}
+
+/// Returns the name of a port that is limited to a host address. This is the inverse of [`split_port_name`].
+pub fn join_port_name(name: &str, address: Option<IpAddr>) -> String {
+    match address {
+        Some(address) => format!("{name}@{address}"),
+        None => name.to_string(),
+    }
 }
 
 /// Validates the number of networks, aliases and ports, and rejects duplicates.
@@ -207,6 +229,19 @@ mod tests {
 
     fn port(target: u16, published: u16, mode: PublishMode) -> Port {
         Port { name: String::new(), protocol: Protocol::Tcp, target, published, mode }
+    }
+
+    #[test]
+    fn address_is_stored_in_the_name() {
+        let mut port = Port { name: "me@home".to_string(), ..port(80, 8080, PublishMode::Ingress) };
+        for text in ["127.0.0.1", "100.64.0.5", "fd00::5", ""] {
+            let address = text.parse().ok();
+            port.set_address(address);
+            assert_eq!(split_port_name(&port.name), ("me@home", address));
+        }
+
+        assert_eq!(split_port_name("sql@0.0.0.0"), ("sql", None));
+        assert_eq!(split_port_name("@::ffff:192.0.2.1"), ("", Some([192, 0, 2, 1].into())));
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(in crate::network) fn views() -> Views {
     service.spec.endpoint.ports = vec![port(8080, 8000)];
     service.revision = NEW_REVISION;
 
-    let claim = Claim { service: service.id, target: 8000, mode: PublishMode::Ingress, loopback: None, since_ms: 0 };
+    let claim = Claim { service: service.id, target: 8000, mode: PublishMode::Ingress, address: None, since_ms: 0 };
     views.ports = [(PORT, vec![claim])].into();
     views.services = vec![service].into();
     views.settled = true;
@@ -85,7 +85,7 @@ fn allow_list_does_not_apply_to_a_loopback_port() {
     let mut views = views();
     views.services[0].spec.labels.insert("shoal.allow".to_owned(), "192.0.2.0/24".to_owned());
     for loopback in [None, Some([127, 0, 0, 1].into())] {
-        views.ports.get_mut(&PORT).unwrap()[0].loopback = loopback;
+        views.ports.get_mut(&PORT).unwrap()[0].address = loopback;
         let port = follow(&mut PortTracker::default(), &views, Instant::now()).unwrap();
         assert_eq!(port.allowed.is_none(), loopback.is_some());
     }

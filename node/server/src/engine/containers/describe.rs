@@ -117,8 +117,8 @@ fn network(views: &Views, task: &TaskView, settings: &Settings, pid: Option<i32>
         let key = format!("{number}/{protocol}");
         network.ports.entry(key.clone()).or_default();
         if let Some(published) = port.published_port {
-            let (_, loopback) = split_port_name(port.name.as_deref().unwrap_or_default());
-            network.publish(key, loopback.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_string(), published.to_string());
+            let (_, address) = split_port_name(port.name.as_deref().unwrap_or_default());
+            network.publish(key, address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()).to_string(), published.to_string());
         }
     }
     network
