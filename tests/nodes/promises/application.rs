@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::history::{Number, Role};
 use super::tasks::Behaviour;
+use crate::support::hosts::NETWORK;
 use crate::support::{skip, text, tools};
 
 /// The replicas of the web service in every release.
@@ -19,6 +20,10 @@ pub(super) const FILES_REPLICAS: u32 = 2;
 pub(super) const COMMON_DIRECTORY: &str = "files";
 pub(super) const OWN_DIRECTORY: &str = "own";
 pub(super) const SITE: &str = "shop.lan";
+/// The published ports of the web service. A restricted release opens the first only to the lower half of the hosts'
+/// network, and the second only on 127.0.0.1.
+pub(super) const LISTED_PORT: u16 = 8080;
+pub(super) const PRIVATE_PORT: u16 = 8081;
 pub(super) const VOLUME: &str = "rows";
 pub(super) const PASSWORD: &str = "shop_password";
 /// A secret that no service uses at first.
@@ -43,6 +48,8 @@ pub(super) struct Image {
 
 pub(super) struct Application {
     directory: PathBuf,
+    /// Whether the releases from now on restrict their ports.
+    pub(super) is_restricted: bool,
 }
 
 impl Application {
@@ -54,7 +61,7 @@ impl Application {
         compiler.args(["-static", "-Wall", "-Wextra", "-o", "app", "app.c"]).current_dir(directory);
         let Ok(output) = compiler.output() else { return skip("musl-gcc is not installed") };
         ensure!(output.status.success(), "{}", text(&output));
-        Ok(Self { directory: directory.to_owned() })
+        Ok(Self { directory: directory.to_owned(), is_restricted: false })
     }
 
     /// Returns the path of the socket to which the tasks report.
@@ -88,6 +95,9 @@ impl Application {
         web["healthcheck"] =
             json!({ "test": ["TCP", "80"], "interval": "30s", "start_period": "5m", "start_interval": "100ms" });
 
+        let address = if self.is_restricted { "127.0.0.1:" } else { "" };
+        web["ports"] = json!([format!("{LISTED_PORT}:80"), format!("{address}{PRIVATE_PORT}:80")]);
+
         let deploy = &mut web["deploy"];
         deploy["replicas"] = json!(REPLICAS);
         deploy["labels"] = json!({ "shoal.https": format!("{SITE}:80"), "release": number.to_string() });
@@ -98,6 +108,9 @@ impl Application {
             "order": if number.is_multiple_of(2) { "stop-first" } else { "start-first" },
             "failure_action": "rollback",
         });
+        if self.is_restricted {
+            deploy["labels"]["shoal.allow"] = json!(format!("{NETWORK}.0/25"));
+        }
         if release.is_canary {
             deploy["labels"]["shoal.canary"] = json!("1");
         }

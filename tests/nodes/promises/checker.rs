@@ -39,6 +39,8 @@ pub(super) enum Rule {
     Alert,
     /// Promise 10: no working service causes an alert.
     Red,
+    /// Promise 17: a port that the operator has restricted stays closed to other clients.
+    Restriction,
 }
 
 /// Returns what is wrong with an event, given the events before it.
@@ -46,7 +48,7 @@ type Check = fn(&[Event], &Event) -> Vec<String>;
 /// The same for a rule that needs the times of the events.
 type TimedCheck = fn(&[Entry], &Entry) -> Vec<String>;
 
-const RULES: [(Rule, Check); 8] = [
+const RULES: [(Rule, Check); 9] = [
     (Rule::Available, stays_available),
     (Rule::Success, releases::success_stays_in_force),
     (Rule::Rollback, rollbacks::rollback_is_exact),
@@ -55,6 +57,7 @@ const RULES: [(Rule, Check); 8] = [
     (Rule::Data, data::one_writer_has_all_rows),
     (Rule::Backup, data::backups_keep_their_rows),
     (Rule::Image, releases::images_can_be_started),
+    (Rule::Restriction, restrictions_hold),
 ];
 const TIMED_RULES: [(Rule, TimedCheck); 2] =
     [(Rule::Alert, alerts::outage_sends_alert), (Rule::Red, alerts::working_service_sends_no_alert)];
@@ -249,6 +252,14 @@ pub(super) fn missing_tasks(before: &[Event], moment: Moment, tasks: &[Task]) ->
         }
     }
     messages
+}
+
+/// The set-up restricts the ports, and no command of a case asks to widen them.
+fn restrictions_hold(_: &[Event], event: &Event) -> Vec<String> {
+    match event {
+        Event::Observed(seen) => seen.intrusions.clone(),
+        _ => Vec::new(),
+    }
 }
 
 fn green_services_survive(before: &[Event], event: &Event) -> Vec<String> {

@@ -185,6 +185,8 @@ pub(super) struct Observation {
     pub(super) conflicts: Vec<Version>,
     /// The requests to HTTPS and DNS that got no answer, or an answer from something other than the tasks.
     pub(super) failed_requests: Vec<String>,
+    /// The requests from outside the cluster that got an answer, although the operator has restricted their port.
+    pub(super) intrusions: Vec<String>,
 }
 
 impl Observation {

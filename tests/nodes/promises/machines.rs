@@ -57,6 +57,9 @@ struct Machine {
 pub(super) struct Machines {
     machines: Vec<Machine>,
     hosts: Hosts,
+    /// The addresses of two clients outside the cluster. The web service's allow list includes only the friend.
+    pub(super) friend: String,
+    pub(super) stranger: String,
     history: History,
     /// The path of libfaketime, if clocks can be set.
     clock_library: Option<PathBuf>,
@@ -70,7 +73,21 @@ impl Machines {
     pub(super) fn new(history: History, has_adjustable_clocks: bool) -> Result<Self> {
         let hosts = Hosts::with_count(0, Path::new(""))?;
         let clock_library = if has_adjustable_clocks { Some(find_libfaketime()?) } else { None };
-        Ok(Self { machines: Vec::new(), hosts, history, clock_library, has_direct_cable: false, are_small: false })
+        Ok(Self {
+            machines: Vec::new(),
+            friend: hosts.add_client(100)?,
+            stranger: hosts.add_client(200)?,
+            hosts,
+            history,
+            clock_library,
+            has_direct_cable: false,
+            are_small: false,
+        })
+    }
+
+    /// Returns `true` if a client outside the cluster gets a page from a port of a machine in time.
+    pub(super) fn answers(&self, client: &str, index: usize, port: u16, seconds: f32) -> Result<bool> {
+        self.hosts.answers_client(client, index, port, seconds)
     }
 
     /// Returns the directory that all machines and the operator share.

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::application::{BACKUPS_KEPT, REPLICAS, SITE, SPARE_SECRET, VOLUME};
+use super::application::{BACKUPS_KEPT, LISTED_PORT, PRIVATE_PORT, REPLICAS, SITE, SPARE_SECRET, VOLUME};
 use super::checker::{self, Rule};
 use super::history::{Event, Moment, Number, Observation, Request, Role, Task, Version};
 use super::machines::Power;
@@ -182,6 +182,14 @@ fn observe(world: &World, moment: Moment) -> Result<Observation> {
     let label =
         terminal.ask(&format!("shoal service inspect --format {{{{.Spec.Labels.release}}}} {}", Role::Web.service()));
 
+    let mut failed_requests = send_requests(world, &tasks)?;
+    let mut intrusions = Vec::new();
+    // During a fault, the clients outside may reach no node.
+    if moment != Moment::Faulty {
+        failed_requests.extend(visit_as_friend(world)?);
+        intrusions = try_restricted_ports(world)?;
+    }
+
     Ok(Observation {
         moment,
         cut_off_at: terminal.cut_off_at,
@@ -189,7 +197,8 @@ fn observe(world: &World, moment: Moment) -> Result<Observation> {
         has_spare_secret: terminal.ask(&format!("shoal secret inspect {SPARE_SECRET}")).is_ok(),
         problems,
         conflicts: parse_conflicts(&terminal.ask("shoal conflicts --json")?)?,
-        failed_requests: send_requests(world, &tasks)?,
+        failed_requests,
+        intrusions,
         tasks,
     })
 }
@@ -241,4 +250,30 @@ fn send_requests(world: &World, tasks: &[Task]) -> Result<Vec<String>> {
         }
     }
     Ok(failures)
+}
+
+/// Requests the published port from an allowed address, which shows that a closed port is not just broken.
+fn visit_as_friend(world: &World) -> Result<Vec<String>> {
+    let machines = &world.machines;
+    let mut failures = Vec::new();
+    for machine in machines.with_power(Power::On) {
+        if !machines.answers(&machines.friend, machine, LISTED_PORT, 10.0)? {
+            failures.push(format!("port {LISTED_PORT} of {} fails an allowed client", machines.name(machine)));
+        }
+    }
+    Ok(failures)
+}
+
+/// Sends the requests that each restriction must keep out. Returns the requests that got an answer.
+fn try_restricted_ports(world: &World) -> Result<Vec<String>> {
+    let machines = &world.machines;
+    let mut intrusions = Vec::new();
+    for machine in machines.with_power(Power::On) {
+        for (client, port) in [(&machines.stranger, LISTED_PORT), (&machines.friend, PRIVATE_PORT)] {
+            if machines.answers(client, machine, port, 0.3)? {
+                intrusions.push(format!("port {port} of {} answers {client}", machines.name(machine)));
+            }
+        }
+    }
+    Ok(intrusions)
 }

@@ -57,7 +57,8 @@ pub(super) fn create_cluster(world: &mut World, layout: &Layout, old: Option<&Pa
 
 /// Deploys the writers and three releases, and backs up three rows.
 ///
-/// The last release and the last row come after `prepare_fault`, so that a fault can affect them.
+/// The last release and the last row come after `prepare_fault`, so that a fault can affect them. That release is
+/// the first to restrict its ports, so a rollback could open them again.
 pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Result<()> {
     deploy_writers(world)?;
     let spare = world.next_number();
@@ -74,6 +75,7 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
     world.wait_for_agreement(FIRST);
 
     prepare_fault(world)?;
+    world.application.is_restricted = true;
     world.deploy()?;
     world.write_row()?;
     world.back_up_rows()?;

@@ -13,7 +13,7 @@ use crate::support::machine::{self, Machine};
 use crate::support::{Node, inside, signal, text, traces, until};
 
 /// The hosts' network. The stored data directories of released versions contain addresses in this network.
-const NETWORK: &str = "198.18.106";
+pub(crate) const NETWORK: &str = "198.18.106";
 
 /// Returns the prefix of all namespaces and directories that this process creates for its hosts.
 pub(crate) fn prefix() -> String {
@@ -58,6 +58,21 @@ impl Hosts {
         }
 
         Ok(hosts)
+    }
+
+    /// Gives the switch an address that ends in this number, for a client outside the cluster. Returns the address.
+    pub(crate) fn add_client(&self, number: u8) -> Result<String> {
+        let address = format!("{NETWORK}.{number}");
+        ip(&format!("-n {} address add {address}/24 dev switch", self.switch))?;
+        Ok(address)
+    }
+
+    /// Returns `true` if a client that [`Self::add_client`] has added gets a page from a port of a host in time.
+    pub(crate) fn answers_client(&self, client: &str, host: usize, port: u16, seconds: f32) -> Result<bool> {
+        let mut curl = Command::new("curl");
+        curl.args(["-fsS", "--noproxy", "*", "--interface", client, "--max-time", &seconds.to_string()]);
+        curl.arg(format!("http://{}:{port}/", self.hosts[host].node.address));
+        Ok(inside(&self.switch, move || curl.output())??.status.success())
     }
 
     /// Adds a host without a node.

@@ -25,6 +25,7 @@ struct Example {
     problems: Vec<Problem>,
     conflicts: Vec<Version>,
     cut_off_at: Option<usize>,
+    intrusions: Vec<String>,
 }
 
 type Change = fn(&mut Example);
@@ -75,6 +76,7 @@ const BROKEN: &[(Rule, Change)] = &[
         example.tasks[0].rows.clear();
     }),
     (Rule::Image, |example| example.events.push(Event::Images([2].into()))),
+    (Rule::Restriction, |example| example.intrusions.push("port 8081 of node1 answers".to_owned())),
     // A rollback skips a release.
     (Rule::Rollback, |example| {
         example.update_image(3);
@@ -256,6 +258,7 @@ impl Example {
             problems: Vec::new(),
             conflicts: Vec::new(),
             cut_off_at: None,
+            intrusions: Vec::new(),
             has_spare_secret: true,
         };
         for (role, slot) in [(Role::Database, 1), (Role::Files, 1), (Role::Files, 2), (Role::Share, 1), (Role::Job, 1)]
@@ -419,6 +422,7 @@ impl Example {
             problems: self.problems.clone(),
             conflicts: self.conflicts.clone(),
             failed_requests: Vec::new(),
+            intrusions: self.intrusions.clone(),
         }));
     }
 }
