@@ -1,6 +1,7 @@
 //! Lists the `shoal.*` labels, and explains the labels that have no effect where they are set.
 //!
-//! Docker accepts any label, and so do stored specs. Such a label therefore causes a warning and never an error.
+//! A new label without effect is an error, because it may be meant as a restriction. One that an object already has
+//! causes a warning, so that the object can still be updated.
 
 use std::collections::BTreeMap;
 
@@ -77,6 +78,8 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.api", place: Place::Container, needs: None },
     Known { name: "shoal.new-privileges", place: Place::Task, needs: None },
     Known { name: "shoal.userns", place: Place::Task, needs: None },
+    Known { name: "shoal.privileged", place: Place::Task, needs: None },
+    Known { name: "shoal.pid", place: Place::Task, needs: None },
     Known { name: "shoal.devices", place: Place::Task, needs: None },
     Known { name: "shoal.gpu-vendor", place: Place::Task, needs: None },
     Known { name: "shoal.apparmor", place: Place::Task, needs: None },
@@ -121,22 +124,50 @@ pub fn known(place: Place) -> impl Iterator<Item = &'static str> {
     KNOWN.iter().filter(move |known| known.place == place).map(|known| known.name)
 }
 
+/// The labels of a request that would have no effect.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("; "))]
+pub struct LabelError(Vec<String>);
+
+/// Checks the labels that the object `name` is about to get. `previous` are the labels that it has now.
+///
+/// # Errors
+/// Returns an error that lists each new or changed label that is meant for shoal but would have no effect.
+pub fn check<'a>(
+    place: Place,
+    name: &str,
+    labels: impl IntoIterator<Item = (&'a String, &'a String)>,
+    previous: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> Result<(), LabelError> {
+    let reasons = explain(place, name, &sorted(labels), &sorted(previous));
+    if reasons.is_empty() { Ok(()) } else { Err(LabelError(reasons)) }
+}
+
 /// Returns a warning for each label of the object `name` that is meant for shoal but has no effect.
 pub fn without_effect<'a>(
     place: Place,
     name: &str,
     labels: impl IntoIterator<Item = (&'a String, &'a String)>,
 ) -> Vec<String> {
-    let labels: BTreeMap<&str, &str> = labels.into_iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
+    explain(place, name, &sorted(labels), &BTreeMap::new())
+}
 
-    let mut warnings = Vec::new();
-    for key in labels.keys() {
-        if let Some(reason) = reason(place, key, &labels) {
+fn sorted<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> BTreeMap<&'a str, &'a str> {
+    labels.into_iter().map(|(key, value)| (key.as_str(), value.as_str())).collect()
+}
+
+/// Explains each label without effect, unless `previous` has it with the same value.
+fn explain(place: Place, name: &str, labels: &BTreeMap<&str, &str>, previous: &BTreeMap<&str, &str>) -> Vec<String> {
+    let mut messages = Vec::new();
+    for (key, value) in labels {
+        if previous.get(key) != Some(value)
+            && let Some(reason) = reason(place, key, labels)
+        {
             let shown: String = key.chars().take(SHOWN_CHARS_MAX).collect();
-            warnings.push(escape::line(&format!("{} {name}: the label {shown} has no effect{reason}", place.noun())));
+            messages.push(escape::line(&format!("{} {name}: the label {shown} has no effect{reason}", place.noun())));
         }
     }
-    limited(warnings)
+    limited(messages)
 }
 
 /// Returns the warnings for the objects of a cluster. Docker's clients do not show the warnings of every request.
@@ -178,7 +209,9 @@ fn reason(place: Place, key: &str, labels: &BTreeMap<&str, &str>) -> Option<Stri
     let Some(known) = KNOWN.iter().find(|known| known.name == key) else {
         return match intended(key) {
             Some(name) => Some(format!(": did you mean {name}?")),
-            None if key.starts_with(PREFIX) => Some(", because this release of shoal does not know it".to_owned()),
+            None if key.starts_with(PREFIX) => {
+                Some(", because this release of shoal does not know it: remove it, or use another prefix".to_owned())
+            }
             None => None,
         };
     };
@@ -189,7 +222,7 @@ fn reason(place: Place, key: &str, labels: &BTreeMap<&str, &str>) -> Option<Stri
     if let Some(needed) = known.needs
         && !labels.contains_key(needed)
     {
-        return Some(format!(" without the label {needed}"));
+        return Some(format!(" without the label {needed}: set both, or neither"));
     }
     // The values of all other labels are validated.
     if key == KEYS_LABEL
@@ -243,6 +276,27 @@ mod tests {
         ] {
             let found = warnings(place, &[key]);
             assert_matches!(found.as_slice(), [one] if one.contains(fix), "{key}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn only_new_labels_without_effect_are_errors() {
+        let labels = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+            pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect()
+        };
+        let misspelt = ("shoal.https.basic-auht", "staff");
+        let route = ("shoal.https", "web.test:80");
+        let drain = ("shoal.https.drain", "5s");
+
+        for (previous, new, is_accepted) in [
+            (labels(&[]), labels(&[route, misspelt]), false),
+            (labels(&[misspelt]), labels(&[route, misspelt]), true),
+            (labels(&[misspelt]), labels(&[(misspelt.0, "others")]), false),
+            (labels(&[]), labels(&[drain]), false),
+            (labels(&[route, drain]), labels(&[drain]), true),
+        ] {
+            let checked = check(Place::Service, "web", &new, &previous);
+            assert_eq!(checked.is_ok(), is_accepted, "{previous:?} to {new:?}: {checked:?}");
         }
     }
 

@@ -17,6 +17,7 @@ pub mod firewall;
 pub mod ignore;
 pub mod labels;
 pub mod lenient;
+pub mod network_options;
 pub mod paths;
 pub mod pattern;
 pub mod plan_table;

@@ -35,7 +35,6 @@ pub fn main() -> ExitCode {
         Err(error) => commands::pointers::explain(error, std::env::args_os()).exit(),
     };
 
-    remote::target::check_variables();
     execute(cli).unwrap_or_else(|error| commands::report(&error))
 }
 

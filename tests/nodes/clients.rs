@@ -239,8 +239,7 @@ fn inspect_finds_every_object_type(cluster: &mut Hosts) -> Result<()> {
 
 fn service_spec_round_trips(cluster: &mut Hosts) -> Result<()> {
     let host = &cluster.hosts[0];
-    let spread =
-        ["com.example.zone", "node.labels.rack:row"].map(|label| json!({ "Spread": { "SpreadDescriptor": label } }));
+    let spread = json!([{ "Spread": { "SpreadDescriptor": "node.labels.rack:row" } }]);
     let task = json!({
         "ContainerSpec": { "Image": "web:1", "StopGracePeriod": 5 }, "Resources": { "Limits": { "NanoCPUs": 1_000_000 } },
         "Placement": { "Constraints": ["node.role == worker"], "Preferences": spread },
@@ -248,8 +247,7 @@ fn service_spec_round_trips(cluster: &mut Hosts) -> Result<()> {
 
     let spec =
         json!({ "Name": "exact", "Mode": { "global": {} }, "TaskTemplate": task, "UpdateConfig": { "Delay": 5 } });
-    let created = post(host, "/services/create", &spec)?;
-    ensure!(created["Warnings"].to_string().contains("com.example.zone has no effect"), "{created}");
+    post(host, "/services/create", &spec)?;
 
     let shown = &cluster.hosts[0].get("/services/exact")?["Spec"];
     ensure!(shown["Mode"] == json!({ "Global": {} }) && shown["UpdateConfig"]["Delay"] == 5, "{shown}");

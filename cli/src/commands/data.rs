@@ -12,7 +12,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard::models::{Driver, Secret, SecretSpec};
 use clap::Subcommand;
-use shoal_api::labels::Place;
 use shoal_client::Client;
 use shoal_client::options::Resource;
 use shoal_cluster::limits::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
@@ -113,11 +112,8 @@ pub(super) async fn run(
 ) -> anyhow::Result<ExitCode> {
     match command {
         DataCommand::Create { label, template_driver, name, file } => {
-            let labels = labels(&label);
-            let place = if kind == ObjectKind::Config { Place::Config } else { Place::Secret };
-            output.check_labels(place, &name, &labels);
             let spec = SecretSpec {
-                labels: Some(labels),
+                labels: Some(labels(&label)),
                 templating: templating(template_driver),
                 ..spec(name, &bytes(kind, &file)?)
             };

@@ -34,6 +34,17 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
         return Ok(false);
     }
 
+    let mut ignored = ignored_flags(std::env::args_os());
+    if args.data_dir == Path::new(&info.docker_root_dir) {
+        ignored.remove("--data-dir");
+    }
+    anyhow::ensure!(
+        ignored.is_empty(),
+        "a node is already running on this machine, and cannot apply {}: set the variables that `shoal up --help` \
+         lists in /etc/default/shoal, restart the service, and repeat this command without those flags",
+        Vec::from_iter(ignored).join(", ")
+    );
+
     let token = token_to_join(args)?.map(|token| token.to_string());
     let [certificate, key] = args.ca()?.unwrap_or_default();
     let ca = SwarmSpecCaConfig {
@@ -61,16 +72,7 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
         "created a new cluster"
     };
 
-    let mut ignored = ignored_flags(std::env::args_os());
-    if args.data_dir == Path::new(&info.docker_root_dir) {
-        ignored.remove("--data-dir");
-    }
-
     let mut output = Output::new();
-    for flag in ignored {
-        output
-            .warning(format!("{flag} has no effect: set its variable in /etc/default/shoal, and restart the service"));
-    }
     output.text(&format!(
         "The node that was waiting on this machine has {outcome}. It keeps the flags that it was started with.\n\
          To add more machines, run `shoal join-token` on a manager."

@@ -8,7 +8,6 @@ use bollard::models::{
     EndpointSettings, Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest, NetworkDisconnectRequest,
 };
 use clap::{Args, Subcommand};
-use shoal_api::labels::Place;
 use shoal_client::Client;
 use shoal_client::options::Resource;
 
@@ -107,7 +106,6 @@ pub struct NetworkCreateArgs {
 pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         NetworkCommand::Create(args) => {
-            output.check_labels(Place::Network, &args.name, &labels(&args.label));
             let id = create(&request(args), client, output).await?;
             output.line(&id)?;
             Ok(ExitCode::SUCCESS)

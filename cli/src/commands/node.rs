@@ -200,7 +200,7 @@ pub(super) async fn run(
         NodeCommand::Demote { nodes } => set_role(nodes, Role::Worker, client, output).await,
         NodeCommand::Rm { nodes, force } => {
             for node in &nodes {
-                if let Some(warning) = data_warning(node, client, output).await {
+                if let Some(warning) = data_warning(node, force, client).await? {
                     confirm(force, &format!("{node}: {warning}"))?;
                 }
             }
@@ -281,7 +281,7 @@ async fn salvage(force: bool, client: &Client, output: &mut Output) -> anyhow::R
 
 /// Leaves the cluster permanently, and warns about the data that stays on this machine.
 pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let warning = data_warning("self", client, output).await;
+    let warning = data_warning("self", force, client).await?;
     if let Some(warning) = &warning {
         confirm(force, warning)?;
     }
@@ -295,15 +295,14 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
 }
 
 /// Returns a warning about the data that would stay behind on a node.
-async fn data_warning(node: &str, client: &Client, output: &mut Output) -> Option<String> {
+async fn data_warning(node: &str, force: bool, client: &Client) -> anyhow::Result<Option<String>> {
     match client.node_data_warning(node).await {
-        Ok(warning) => warning,
+        Ok(warning) => Ok(warning),
         // If the node is unknown or in no cluster, the command itself reports that.
-        Err(error) if error.is_status(404) || error.is_status(503) => None,
-        Err(error) => {
-            output.warning(format!("cannot check whether {node} holds the only copy of any data: {error}"));
-            None
-        }
+        Err(error) if force || error.is_status(404) || error.is_status(503) => Ok(None),
+        Err(error) => anyhow::bail!(
+            "cannot check whether {node} holds the only copy of any data ({error}): try again, or use --force"
+        ),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Control characters are escaped here, so commands can print text from images and other nodes as it is.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use shoal_api::escape;
-use shoal_api::labels::{Place, without_effect};
 use shoal_api::status::Stored;
 use shoal_client::ClientError;
 use unicode_width::UnicodeWidthStr;
@@ -111,13 +110,6 @@ impl Output {
     pub(super) fn stored(&mut self, stored: &Stored) {
         for warning in stored.warnings.iter().flatten() {
             self.warning_once(warning);
-        }
-    }
-
-    /// Warns about the labels of a new object, for the kinds whose response has no field for warnings.
-    pub(super) fn check_labels(&mut self, place: Place, name: &str, labels: &HashMap<String, String>) {
-        for warning in without_effect(place, name, labels) {
-            self.warning_once(&warning);
         }
     }
 

@@ -9,7 +9,6 @@ use std::process::ExitCode;
 
 use bollard::models::VolumeCreateRequest;
 use clap::Subcommand;
-use shoal_api::labels::Place;
 use shoal_client::Client;
 use shoal_client::options::{Filters, Resource};
 
@@ -125,11 +124,12 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
             let labels = Some(labels(&label));
             let request = VolumeCreateRequest { name, driver: Some(driver), driver_opts, labels, ..Default::default() };
             let created = client.create_volume(&request).await?;
-            output.line(&created.name)?;
-            output.check_labels(Place::Volume, &created.name, &created.labels);
-            if request.labels.iter().flatten().any(|(key, value)| created.labels.get(key) != Some(value)) {
-                output.warning(format!("the labels were not applied to the volume {}", created.name));
-            }
+            let name = &created.name;
+            anyhow::ensure!(
+                request.labels.iter().flatten().all(|(key, value)| created.labels.get(key) == Some(value)),
+                "volume {name} exists without these labels, and its labels cannot be changed: omit --label"
+            );
+            output.line(name)?;
         }
         VolumeCommand::Place { force, name, node } => {
             client.place_volume(&name, &node, force).await?;

@@ -20,7 +20,7 @@ const VARIABLES: [&str; 4] = ["SHOAL_SOCKET", "SHOAL_HOST", "SHOAL_CONTEXT", "SH
 
 #[derive(Debug, Args)]
 pub struct TargetArgs {
-    /// Path of the node's API socket. Has priority over -H and contexts [default: /run/shoal/shoal.sock].
+    /// Path of the node's API socket. Has priority over SHOAL_HOST and contexts [default: /run/shoal/shoal.sock].
     #[arg(long, global = true, env = "SHOAL_SOCKET", value_name = "PATH")]
     socket: Option<PathBuf>,
     /// Node to connect to, as `ssh://[USER@]HOST[:PORT][/SOCKET]` or `unix://PATH`. Must come before the command
@@ -56,15 +56,17 @@ impl TargetArgs {
 
     pub fn resolve(&self) -> anyhow::Result<Target> {
         if let Some(socket) = &self.socket {
-            if self.host.is_some() || self.context.is_some() {
-                note("warning: -H and --context are ignored, because --socket or SHOAL_SOCKET is set");
-            }
+            ensure!(
+                self.host.is_none() && self.context.is_none(),
+                "-H and --context conflict with --socket and SHOAL_SOCKET: remove one of them"
+            );
             return Ok(Target::Socket(socket.clone()));
         }
         if let Some(host) = &self.host {
             return Ok(host.clone());
         }
 
+        check_variables()?;
         let variable = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned()).filter(|v| !v.is_empty());
         if let Some(host) = variable("SHOAL_HOST").filter(|_| self.context.is_none()) {
             return parse_host(&host).map_err(anyhow::Error::msg).context("invalid SHOAL_HOST");
@@ -82,17 +84,21 @@ impl TargetArgs {
     }
 }
 
-/// Warns about misspelt variables, which could send a command to the wrong cluster. Other unknown variables may be
+/// Rejects misspelt variables, which could send a command to the wrong cluster. Other unknown variables may be
 /// meant for a Compose file or the daemon.
-pub fn check_variables() {
+fn check_variables() -> anyhow::Result<()> {
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy();
         if let Some(intended) = typos::closest(&name, VARIABLES, 1)
             && intended != name
         {
-            note(&format!("warning: the variable {} has no effect: did you mean {intended}?", name.escape_debug()));
+            anyhow::bail!(
+                "the variable {} has no effect: did you mean {intended}? Rename or unset it",
+                name.escape_debug()
+            );
         }
     }
+    Ok(())
 }
 
 fn parse_host(text: &str) -> Result<Target, String> {

@@ -18,6 +18,8 @@ use axum::{Json, Router};
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::json;
+use shoal_api::labels::{self, Place};
+use shoal_api::network_options;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
@@ -153,6 +155,7 @@ pub(crate) async fn create(
     Parsed(request): Parsed<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<NetworkCreateResponse>), ApiError> {
     refuse(&request)?;
+    labels::check(Place::Network, &request.name, request.labels.iter().flatten(), [])?;
     let wants_local = wants_local(&node.cluster, &request);
     let mut others = all(&node, &node.cluster.views(), |stored| stored.name.as_str() == request.name);
     others.retain(|other| is_local(other) != wants_local && (wants_local || !is_predefined(other)));
@@ -196,6 +199,13 @@ async fn create_in_cluster(
     let name = ObjectName::new(&request.name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
     for subnet in subnets(&request) {
         check_subnet(subnet)?;
+    }
+    if request.scope.as_deref() == Some("local") {
+        let reason = "an overlay network spans all nodes: for a local network, use --driver bridge --scope local";
+        return Err(ApiError::BadRequest(reason.to_owned()));
+    }
+    for (option, value) in request.options.iter().flatten() {
+        network_options::check(option, value).map_err(|error| ApiError::BadRequest(error.to_string()))?;
     }
 
     let id = ObjectId(random());

@@ -11,6 +11,7 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("second_pipeline_stops_the_first", second_pipeline_stops_the_first),
     ("overwritten_update_fails", overwritten_update_fails),
     ("settings_without_effect_warn", settings_without_effect_warn),
+    ("dropped_settings_are_errors", dropped_settings_are_errors),
     ("variables_come_from_env_files", variables_come_from_env_files),
     ("broken_streams_do_not_fake_success", broken_streams_do_not_fake_success),
 ];
@@ -34,7 +35,6 @@ services:
   web:
     image: box:1
     environment: ["STAGE=${STAGE:-dev}"]
-    labels: { shoal.allow: 192.0.2.0/24 }
     deploy: { replicas: 0 }
 "#;
 
@@ -85,23 +85,16 @@ fn overwritten_update_fails(engines: &mut Engines) -> Result<()> {
 
 fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {
     write(engines, "idle.yml", IDLE)?;
-    let misplaced = "idle_web: the label shoal.allow has no effect here";
+    engines.sh(MANAGER, "shoal stack deploy -c idle.yml idle")?;
     let job = "docker service create -d --name odd --mode replicated-job -l 'shoal.schedule=0 3 */2 2 WED' box:1";
     let update = "shoal service update -d idle_web";
 
     for (script, expected) in [
-        ("shoal stack deploy -c idle.yml idle", misplaced),
-        ("shoal stack deploy -c idle.yml idle", misplaced),
-        ("docker info", misplaced),
-        ("shoal status || true", misplaced),
-        ("docker service update -d --label-add shoal.stickey=on idle_web", "did you mean shoal.sticky?"),
-        ("docker run --rm -l shoal.https=a.test:80 box:1 true", "shoal.https has no effect here"),
         (job, "Next runs: "),
         (&format!("{update} --publish-add 18098:80; {update} --publish-rm 18098"), "matches nothing"),
         (&format!("{update} --publish-rm 80 --env-rm STAGE --env-rm STAEG"), "matches nothing"),
         ("shoal node update --label-rm missing self", "matches no label"),
         (&format!("mkdir bad; echo . >bad/config.json; DOCKER_CONFIG=bad {update} --image box:1"), "without your"),
-        ("SHOAL_CONTXT=staging shoal ps", "did you mean SHOAL_CONTEXT?"),
         ("shoal volume create kept >/dev/null; shoal node backup --pause -o node.tar", "kept"),
     ] {
         warns(engines, script, expected)?;
@@ -112,6 +105,35 @@ fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {
     let spec = engines.sh(MANAGER, "shoal service inspect --pretty idle_web")?;
     ensure!(!spec.contains("node.role"), "{spec}");
     engines.sh(MANAGER, "shoal stack rm idle; shoal service rm odd; shoal volume rm kept; rm node.tar").map(drop)
+}
+
+fn dropped_settings_are_errors(engines: &mut Engines) -> Result<()> {
+    let files = [
+        ("misplaced", "services: { web: { image: 'box:1', labels: { shoal.allow: 192.0.2.0/24 } } }"),
+        ("network", "services: { web: { image: 'box:1' } }\nnetworks: { default: { labels: { shoal.allow: a } } }"),
+    ];
+    for (name, text) in files {
+        write(engines, &format!("{name}.yml"), text)?;
+    }
+
+    let create = "docker service create -d --name dropped";
+    for (script, expected) in [
+        ("shoal stack deploy -c misplaced.yml dropped", "the label shoal.allow has no effect here"),
+        ("shoal stack deploy -c misplaced.yml --dry-run dropped", "the label shoal.allow has no effect here"),
+        ("shoal stack deploy -c network.yml dropped", "the label shoal.allow has no effect here"),
+        (&format!("{create} -l shoal.stickey=on box:1"), "did you mean shoal.sticky?"),
+        (&format!("{create} --update-order start-first --mount src=dropped,dst=/data box:1"), "shoal.writers=many"),
+        ("docker run --rm -l shoal.https=a.test:80 box:1 true", "shoal.https has no effect here"),
+        ("echo a | docker config create -l shoal.certificate=on dropped -", "set it on a secret"),
+        ("docker volume create --label shoal.writers=many dropped", "set it as a service label"),
+        ("docker network create -d overlay -o com.docker.network.bridge.enable_icc=false dropped", "enable_icc"),
+        ("shoal node update --label-add shoal.https.key=on self", "did you mean shoal.https.keys?"),
+        ("env -u SHOAL_SOCKET SHOAL_CONTXT=staging shoal ps", "did you mean SHOAL_CONTEXT?"),
+        ("shoal --context staging ps", "conflict with --socket and SHOAL_SOCKET"),
+    ] {
+        engines.fails(MANAGER, script, expected)?;
+    }
+    engines.prints(MANAGER, "for kind in service network config volume; do docker $kind ls -qf name=dropped; done", "")
 }
 
 fn variables_come_from_env_files(engines: &mut Engines) -> Result<()> {

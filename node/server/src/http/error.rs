@@ -80,6 +80,9 @@ pub enum ApiError {
     /// The service spec is invalid or uses an unsupported feature.
     #[error(transparent)]
     Spec(#[from] AcceptError),
+    /// A new label would have no effect.
+    #[error(transparent)]
+    Label(#[from] shoal_api::labels::LabelError),
     /// The core rejected the command, or the change could not be written to disk.
     #[error(transparent)]
     Apply(#[from] ApplyError),
@@ -144,7 +147,7 @@ impl ApiError {
             Self::NotSupported { .. } | Self::UseInstead(_) => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_unsupported() => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_missing() => StatusCode::NOT_FOUND,
-            Self::Spec(_) => StatusCode::BAD_REQUEST,
+            Self::Spec(_) | Self::Label(_) => StatusCode::BAD_REQUEST,
             Self::Standalone(error) => match error {
                 standalone::Error::Invalid(_) => StatusCode::BAD_REQUEST,
                 standalone::Error::Forbidden(_) => StatusCode::FORBIDDEN,

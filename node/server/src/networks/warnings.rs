@@ -7,14 +7,12 @@ use crate::http::error::abbreviate;
 /// Returns one warning for all settings without effect, or an empty string.
 pub(super) fn without_effect(request: &NetworkCreateRequest, has_bridge: bool) -> String {
     let ipam = request.ipam.clone().unwrap_or_default();
-    let is_local = request.scope.as_deref() == Some("local");
     let settings = [
         (
             !has_bridge && ipam.config.is_some_and(|subnets| !subnets.is_empty()),
             "the subnet is stored but has no effect: tasks get their addresses from the cluster's pool",
         ),
         (ipam.options.is_some_and(|options| !options.is_empty()), "--ipam-opt has no effect"),
-        (is_local, "this network spans all nodes: for a local network, use --driver bridge --scope local"),
         (request.enable_ipv4 == Some(false), "--ipv4=false has no effect: tasks always have an IPv4 address"),
     ];
     let mut warnings: Vec<String> =

@@ -8,19 +8,22 @@ use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
-use crate::swarm::spec::validate;
+use crate::swarm::spec::{check_effects, validate};
+use crate::swarm::writers::check_overlap;
 
 /// Assumes that the spec's networks, secrets and configs exist, because a stack creates them later.
 pub async fn service(
     State(cluster): State<ClusterAccess>,
-    Parsed(spec): Parsed<ServiceSpec>,
+    Parsed(given): Parsed<ServiceSpec>,
 ) -> Result<StatusCode, ApiError> {
     let views = cluster.views();
-    let spec = validate(&views, &spec)?;
+    let spec = validate(&views, &given)?;
+    let previous = views.services.named(spec.name.as_str()).map(|current| &current.spec);
+    check_effects(&given, previous)?;
+    check_overlap(&spec, previous)?;
 
     // The core would reject this service only when the deployment has changed other objects already.
-    let current = views.services.named(spec.name.as_str());
-    let accepted = current.map_or_default(|current| current.spec.volumes_with_second_writer());
+    let accepted = previous.map_or_default(|previous| previous.volumes_with_second_writer());
     if let Some(volume) = spec.volumes_with_second_writer().into_iter().find(|volume| !accepted.contains(volume)) {
         return Err(ApiError::Conflict(format!(
             "all {} replicas would run on one node and write to volume {volume}, which corrupts a database: to give \

@@ -10,6 +10,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bollard::models::{Driver, SecretSpec};
 use serde::Serialize;
+use shoal_api::labels::{self, Place};
 use shoal_api::services::Compared;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
@@ -132,6 +133,7 @@ async fn create(
 
     let id = ObjectId(random());
     let new = NewObject { id, name, labels: spec.labels.unwrap_or_default().into_iter().collect() };
+    labels::check(place(kind), new.name.as_str(), &new.labels, [])?;
     if kind == DataKind::Secret {
         check_certificate(&new.labels, &bytes)?;
     }
@@ -139,6 +141,13 @@ async fn create(
     let applied = cluster.apply(Command::CreateData { kind, new, plain: Plain(bytes), is_template }).await?;
     let warnings = Stored::from(applied).warnings.unwrap_or_default();
     Ok((StatusCode::CREATED, Json(DataCreated { id: id.to_string(), warnings })))
+}
+
+fn place(kind: DataKind) -> Place {
+    match kind {
+        DataKind::Secret => Place::Secret,
+        DataKind::Config => Place::Config,
+    }
 }
 
 fn is_template(kind: DataKind, driver: Option<&Driver>) -> Result<bool, ApiError> {
@@ -197,6 +206,7 @@ async fn update(
             return Err(ApiError::Immutable(kind.word()));
         }
 
+        labels::check(place(kind), data.name.as_str(), &labels, &data.labels)?;
         let is_relabelled = labels.get(CERTIFICATE_LABEL) != data.labels.get(CERTIFICATE_LABEL);
         if kind == DataKind::Secret && is_relabelled {
             check_certificate(&labels, &opened(&cluster, &views, data).unwrap_or_default())?;

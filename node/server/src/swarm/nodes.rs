@@ -97,6 +97,7 @@ pub(crate) async fn update(
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
 
     let before = cluster.views().nodes.get(&id).map_or_default(|node| node.spec.clone());
+    labels::check(Place::Node, &node_name(&cluster.views(), &id), &spec.labels, &before.labels)?;
     let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
 
     let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;

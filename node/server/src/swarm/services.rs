@@ -29,8 +29,8 @@ use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
 
 use super::spec::{
-    KnownObjects, accept, answer, answer_each, check_placeholders, hide_defaults, label_warnings, mode_word, show,
-    show_template_of, with_network_ids, without_effect,
+    KnownObjects, accept, answer, answer_each, check_effects, check_placeholders, hide_defaults, label_warnings,
+    mode_word, show, show_template_of, with_network_ids, without_effect,
 };
 use super::{conflicts, data_versions, local_volumes, ports, protection, schedules, volume_owners};
 use crate::http::audit;
@@ -185,6 +185,7 @@ async fn check(
     let previous = current.map(|current| &current.spec);
 
     service_scope::check(networks, &spec)?;
+    check_effects(&spec, previous)?;
     let ignored = without_effect(&spec);
     let labels = label_warnings(&spec);
 
@@ -192,6 +193,7 @@ async fn check(
     check_placeholders(&cluster.views(), current.map(|current| &current.id), &spec)?;
     schedules::check(previous, &spec)?;
     check_access_labels(previous, &spec)?;
+    super::writers::check_overlap(&spec, previous)?;
     let kept_image =
         current.and_then(|current| Permissions::current().keep_locked(&cluster.views(), &current.id, &mut spec));
     volume_owners::check(volumes, previous, &spec).await?;
@@ -211,7 +213,6 @@ async fn check(
         ports::used_by_container(networks, &spec.endpoint.ports),
         ignored,
         socket,
-        super::writers::warning(&spec, previous),
         previous.and_then(|previous| super::writers::missing_lease(&spec, previous, cluster.views().claims())),
         waits::fits_nowhere(&cluster.views(), &spec),
     ];

@@ -1,21 +1,25 @@
-//! Warns when two tasks of a service can write to the same data.
+//! Keeps updates from running two tasks of a service on the same data.
 
 use shoal_cluster::intent::model::claims::Claims;
 use shoal_cluster::intent::model::service::mounts::MountClass;
+use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
 use shoal_cluster::intent::model::service::{Mode, ServiceSpec};
+use shoal_cluster::intent::model::update::UpdateOrder;
 
-/// Returns a warning if the updates of a new spec have two writers. An update gets it only if `previous` did not.
-pub(crate) fn warning(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Option<String> {
-    let data = overlap(spec)?;
+use crate::http::error::ApiError;
+
+/// Returns an error if the updates or rollbacks of a spec would have two writers, unless `previous` has them too.
+pub(crate) fn check_overlap(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Result<(), ApiError> {
+    let Some(data) = overlap(spec) else { return Ok(()) };
     if previous.and_then(overlap).as_ref() == Some(&data) {
-        return None;
+        return Ok(());
     }
 
-    Some(format!(
-        "during an update, two tasks of {} write to {data}: use the update order stop-first if the application does \
-         not support this",
+    Err(ApiError::Conflict(format!(
+        "with the order start-first, two tasks of {} would write to {data}, which corrupts a database: use the order \
+         stop-first. If they can share it, add the service label {WRITERS_LABEL}={MANY_WRITERS}",
         spec.name
-    ))
+    )))
 }
 
 /// Returns a warning if an update asks for a lease, but replaces no task. A task gets its lease only when it starts.
@@ -32,7 +36,8 @@ pub(crate) fn missing_lease(spec: &ServiceSpec, previous: &ServiceSpec, claims: 
 
 /// Names a volume or a host path that has one writer, except while an update starts a task next to the old task.
 fn overlap(spec: &ServiceSpec) -> Option<String> {
-    if spec.mode != Mode::Replicated || spec.stops_first() || spec.allows_many_writers() {
+    let stops_first = spec.stops_first() && spec.rollback.order == UpdateOrder::StopFirst;
+    if spec.mode != Mode::Replicated || stops_first || spec.allows_many_writers() {
         return None;
     }
 
@@ -91,6 +96,7 @@ mod tests {
         let cases = [
             (volume("data"), json!({}), None),
             (volume("data"), start_first(), Some("volume data")),
+            (volume("data"), json!({"RollbackConfig": {"Order": "start-first"}}), Some("volume data")),
             (volume("data"), many, None),
             (volume("data-{{.Task.Slot}}"), three(), Some("volume data-{{.Task.Slot}}")),
             (share(), start_first(), Some("volume data")),
@@ -106,13 +112,13 @@ mod tests {
     }
 
     #[test]
-    fn update_warns_only_about_a_new_overlap() {
+    fn only_a_new_overlap_is_an_error() {
         let stop_first = service(&volume("data"), json!({}));
         let start_first = service(&volume("data"), json!({"UpdateConfig": {"Order": "start-first"}}));
 
-        assert!(warning(&start_first, None).is_some_and(|warning| warning.contains("stop-first")));
-        assert!(warning(&start_first, Some(&stop_first)).is_some());
-        assert_eq!(warning(&start_first, Some(&start_first)), None);
+        assert!(check_overlap(&start_first, None).unwrap_err().to_string().contains("stop-first"));
+        assert!(check_overlap(&start_first, Some(&stop_first)).is_err());
+        assert!(check_overlap(&start_first, Some(&start_first)).is_ok());
     }
 
     #[test]

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::VolumeCreateRequest;
+use shoal_api::labels::Place;
 use shoal_api::volumes::ShownVolume;
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
 use shoal_cluster::{Command, Views};
@@ -43,6 +44,7 @@ pub(super) async fn create(
         }
     };
     About::new(labels.clone()).encode()?;
+    shoal_api::labels::check(Place::Volume, name.as_str(), &labels, [])?;
     check_name(&node.cluster.views(), &name)?;
 
     let is_plugin = spec::names_plugin(request.driver.as_deref());

@@ -7,7 +7,6 @@ use shoal_cluster::intent::model::constraint::{Constraint, ConstraintError, Spre
 use shoal_cluster::intent::model::service::{PlacementSpec, Reserved};
 use shoal_engine::container::signed;
 
-use crate::http::error::abbreviate;
 use crate::http::spec_error::AcceptError;
 
 /// Converts a task's resource reservations.
@@ -50,10 +49,10 @@ fn names_no_label(descriptor: &str) -> bool {
     !descriptor.contains('=') && matches!(Spread::parse(descriptor), Err(ConstraintError::Preference(_)))
 }
 
-/// Returns a warning if a placement preference has no effect.
-pub(super) fn without_effect(spec: &ServiceSpec) -> Option<String> {
-    let text = descriptors(spec.task_template.as_ref()?.placement.as_ref()?).find(|text| names_no_label(text))?;
-    Some(format!("spread={} has no effect: use spread=node.labels.NAME or spread=engine.labels.NAME", abbreviate(text)))
+/// Returns the placement preferences that have no effect.
+pub(super) fn ignored_preferences(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let placement = spec.task_template.as_ref().and_then(|task| task.placement.as_ref());
+    placement.into_iter().flat_map(descriptors).filter(|text| names_no_label(text))
 }
 
 fn platform(platform: &Platform) -> (String, String) {

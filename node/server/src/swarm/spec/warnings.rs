@@ -8,14 +8,12 @@ use shoal_api::labels::{self, Place};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::https::{self, HTTPS_LABEL};
 use shoal_engine::https::certificates::status::route_warning;
-use shoal_engine::network::labels::ALLOW;
 
-use super::{log, place};
+use super::log;
 
 /// Returns one warning for all settings without effect.
 pub(crate) fn without_effect(spec: &ServiceSpec) -> Option<String> {
-    let warnings: Vec<String> =
-        [place::without_effect(spec), consistency(spec), log::without_effect(spec)].into_iter().flatten().collect();
+    let warnings: Vec<String> = [consistency(spec), log::without_effect(spec)].into_iter().flatten().collect();
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
@@ -31,13 +29,6 @@ pub(crate) fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
         let routes = own.get(HTTPS_LABEL).and_then(|label| https::parse(label).ok()).unwrap_or_default();
         let hosts: BTreeSet<&str> = routes.iter().map(|(route, _)| route.host.as_str()).collect();
         warnings.extend(hosts.into_iter().filter_map(route_warning).map(|text| format!("service {name}: {text}")));
-
-        let has_ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).any(|ports| !ports.is_empty());
-        if own.contains_key(ALLOW) && !has_ports && !own.contains_key(HTTPS_LABEL) {
-            warnings.push(format!(
-                "service {name}: the label {ALLOW} has no effect without a published port or the label {HTTPS_LABEL}"
-            ));
-        }
     }
 
     if let Some(container) = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()) {
