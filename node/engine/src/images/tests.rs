@@ -108,25 +108,10 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
     let spec = ServiceSpec::new(Name::new("web").unwrap(), replicas, TaskSpec::new(image_ref));
     let id = ServiceId([7; 16]);
     let service = Service {
-        id,
-        version: 1,
-        index: 0,
-        revision: 1,
         created_ms: 0,
         updated_ms: 0,
         author: NodeId([0; 32]),
-        rollout: None,
-        history: Vec::new(),
-        ports_ms: BTreeMap::new(),
-        contents: BTreeMap::new(),
-        scheduled: None,
-        users: Default::default(),
-        https_ms: Default::default(),
-        reserved_before: None,
-        kept_secrets: Default::default(),
-        failed_labels: None,
-        changes: Default::default(),
-        spec,
+        ..crate::testing::cluster::new_service(id, spec)
     };
 
     let members: Vec<Member> = (1..=10).map(member).collect();
