@@ -55,6 +55,7 @@ const KNOWN: &[Known] = &[
     Known { name: "shoal.sticky", place: Place::Service, needs: None },
     Known { name: "shoal.ipv6", place: Place::Service, needs: None },
     Known { name: "shoal.metadata", place: Place::Service, needs: None },
+    Known { name: "shoal.metadata", place: Place::Container, needs: None },
     Known { name: "shoal.stop-delay", place: Place::Service, needs: None },
     Known { name: "shoal.https", place: Place::Service, needs: None },
     Known { name: "shoal.https.drain", place: Place::Service, needs: Some("shoal.https") },
