@@ -182,6 +182,8 @@ pub struct Agent {
     serving_bases: ServingBases,
     /// The waiting slots, as they were last reported.
     waits: Waits,
+    /// Whether the last reconciliation has missed a key. The arrival of a key does not change the plan.
+    pub(crate) awaits_key: bool,
     /// The slots that this node ran until it shut down. A shutdown removes the containers, so nothing else shows that.
     pub(crate) stopped_slots: BTreeSet<Slot>,
     /// The volumes that no task may use at the moment. See [`held`].
@@ -210,6 +212,7 @@ impl Agent {
             hosts: HostNumbers::default(),
             containers: Containers::default(),
             claimed: None,
+            awaits_key: false,
             avoided_blocks: BTreeSet::new(),
             block_due: Instant::default(),
             awaited: BTreeSet::new(),

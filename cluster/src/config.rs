@@ -60,6 +60,9 @@ pub struct Config {
     pub rebalance_delay: Duration,
     /// Whether this node computes the plan and acts on it. Otherwise it only replicates state. The default is `true`.
     pub plans: bool,
+    /// Whether the variables and commands in new specs are encrypted. The default is `true`. The simulator turns it
+    /// off, because its checkers read variables from the intent of any node.
+    pub encrypts_values: bool,
     /// The network from which IPv4 addresses are allocated. It must be the same on all nodes.
     pub pool: Pool,
     /// The blocks that overlap this host's own networks. The node claims another block if it can. The default is none.
@@ -169,6 +172,7 @@ impl Config {
             tombstone_horizon: TOMBSTONE_HORIZON,
             rebalance_delay: Duration::from_secs(30),
             plans: true,
+            encrypts_values: true,
             pool: Pool::default(),
             avoided_blocks: BTreeSet::new(),
             damaged_log: None,

@@ -549,6 +549,8 @@ impl Cluster {
             self.task_controller.mark_due();
         }
 
+        self.task_controller.watch_keys(ctx);
+
         let update = self.plan_controller.reconcile(ctx, self.task_controller.is_due());
         if update != PlanUpdate::Skipped {
             self.views = None;

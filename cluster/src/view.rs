@@ -3,6 +3,7 @@
 mod backups;
 mod changes;
 pub(crate) mod compute;
+mod decrypted;
 mod majority;
 mod reported;
 mod running;
@@ -90,7 +91,8 @@ pub struct Views {
     pub blocks: BTreeMap<NodeId, Block>,
     /// The network from which the IPv4 blocks are allocated.
     pub pool: crate::address::Pool,
-    /// All services, in order of name.
+    /// All services, in order of name. Their specs are decrypted as far as this node has the keys, so the revision of
+    /// a version cannot be computed from its spec.
     pub services: Services,
     /// The rollout progress of each service that has had a rollout.
     pub rollouts: BTreeMap<ServiceId, RolloutView>,

@@ -145,7 +145,7 @@ impl Envelope<'_> {
     }
 }
 
-fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), WireError> {
+pub(crate) fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), WireError> {
     bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|_| WireError::Malformed)
 }
 

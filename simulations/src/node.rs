@@ -195,7 +195,7 @@ impl Node {
         };
         let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(NodeSigner(signer)));
         let rebalance_delay = if options.like_daemon { config.rebalance_delay } else { REBALANCE_DELAY };
-        let mut config = scale_timers(Config { rebalance_delay, ..config }, options.pace);
+        let mut config = scale_timers(Config { rebalance_delay, encrypts_values: false, ..config }, options.pace);
         if let Some(horizon_s) = options.horizon_s {
             config.tombstone_horizon = Duration::from_secs(horizon_s);
         }

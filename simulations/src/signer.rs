@@ -43,6 +43,14 @@ impl Vault for NodeSigner {
         self.0.decrypt(key, id, encrypted)
     }
 
+    fn encrypt_value(&self, key: &SecretKey, plain: &[u8]) -> Vec<u8> {
+        self.0.encrypt_value(key, plain)
+    }
+
+    fn decrypt_value(&self, key: &SecretKey, encrypted: &[u8]) -> Option<Plain> {
+        self.0.decrypt_value(key, encrypted)
+    }
+
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>> {
         self.0.issue(root, root_key, subject)
     }

@@ -33,8 +33,8 @@ pub(super) struct Preparation {
     is_done: bool,
 }
 
-/// Returns `true` if a single-writer task on node `from` keeps running because node `to` lacks the image or a file
-/// of its successor. Both nodes evaluate this.
+/// Returns `true` if a single-writer task on node `from` keeps running because node `to` lacks the image, a file or
+/// the key of its successor. Both nodes evaluate this.
 pub(super) fn awaits_preparation(cluster: StateRef<'_>, from: &NodeId, to: &NodeId, task: &TaskSpec) -> bool {
     let members = cluster.membership.members();
     let can_wait = members.get(from).is_some_and(|member| member.state.is_up() && !member.meta.leaving);
@@ -44,7 +44,8 @@ pub(super) fn awaits_preparation(cluster: StateRef<'_>, from: &NodeId, to: &Node
     let are_images_known = !old.images.is_empty() && new.images.len() < IMAGES_PER_NODE_MAX;
     let lacks_image = task.image.digest.is_some() && !has_image(new, &task.image);
     let lacks_file = task.container.files.iter().any(|file| !cluster.intent.encrypted().can_open(task, &file.id, to));
-    can_wait && are_images_known && (lacks_image || lacks_file)
+    let lacks_key = !cluster.intent.encrypted().can_decrypt_values(task, to);
+    can_wait && (lacks_key || (are_images_known && (lacks_image || lacks_file)))
 }
 
 impl Agent {
@@ -79,6 +80,7 @@ impl Agent {
         if states.any(|state| !state.is_final() && state != TaskState::Running) {
             return;
         }
+        let Some(task) = cluster.intent.decryptor().task(aim.task.clone()) else { return };
 
         self.follow(slot, service, aim.revision).wake(now.mono);
         self.learn(now, cluster, slot, service, aim);
@@ -89,7 +91,8 @@ impl Agent {
 
         let trial = goals.trial(service, aim.revision);
         let pinned = cluster.plan.holds_slots(service);
-        let launch = Launch { aim, trial, resources: Supplies::new(), pinned, is_preparation: true };
+        let launch =
+            Launch { aim: Aim { task: &task, ..aim }, trial, resources: Supplies::new(), pinned, is_preparation: true };
         if !self.start(now, cluster, block, service, slot.1, launch) {
             // Only the old task can free an address, so the update would otherwise wait forever.
             self.preparations.insert(slot, Preparation { revision: aim.revision, is_done: true });

@@ -272,6 +272,7 @@ impl Agent {
                     TaskState::Starting => !self.may_finish_start(now, id, service, aim.task),
                     TaskState::Running if self.keeps_running_tasks(cluster, service, aim, goals) => false,
                     TaskState::Running if !is_due || self.home_wait(cluster, service, slot.1, aim).is_some() => false,
+                    TaskState::Running if self.lacks_key(cluster, aim.task) => false,
                     TaskState::Running => {
                         let succeeded = self.slots.get(&slot).is_some_and(|known| known.is_done_with(aim.revision));
                         let stops_first = !goals.starts_beside(service, slot.1, before);
@@ -330,6 +331,7 @@ impl Agent {
         let live = self.live();
         let mut room = self.room(cluster);
         let mut waits = Waits::new();
+        let mut decryptor = cluster.intent.decryptor();
         for (slot, service) in self.assigned(cluster) {
             let before = self.revision_of(&slot, goals.of(service).target.revision);
             let aim = goals.aim(service, slot.1, before);
@@ -358,13 +360,18 @@ impl Agent {
                 }
             };
 
+            let task = self.with_volume_names(cluster, slot.1, aim.task);
+            let Some(task) = decryptor.task(task) else {
+                waits.insert(slot, Wait::Key);
+                continue;
+            };
+
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = !live.is_empty();
             let has_room = beside || room.take(service) || self.keeps_room(cluster, slot);
             if has_room {
                 self.claim_volumes(cluster, service, slot.1, aim.task);
                 let trial = goals.trial(service, aim.revision);
-                let task = self.with_volume_names(cluster, slot.1, aim.task);
                 let pinned = cluster.plan.holds_slots(service);
                 let launch =
                     Launch { aim: Aim { task: &task, ..aim }, trial, resources, pinned, is_preparation: false };
@@ -428,6 +435,7 @@ impl Agent {
         launch: Launch<'_>,
     ) -> bool {
         let Launch { aim, trial, resources, pinned, is_preparation } = launch;
+        debug_assert!(!aim.task.has_ciphertext(), "a task is decrypted before it starts");
         if self.tasks.len() >= TASKS_PER_NODE_MAX && !self.forget_oldest() {
             return false;
         }

@@ -45,6 +45,9 @@ impl Agent {
         // The check of a job sets a timer, so it also runs for an occupied slot.
         let is_occupied = self.is_occupied(cluster, candidate, goals);
         let is_job_held = service.spec.mode.is_job() && self.holds_job(now, service, slot, cluster);
+        if is_occupied && self.is_update_without_key(cluster, candidate) {
+            return Err(Wait::Key);
+        }
         if is_occupied || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
             return Err(Wait::Occupied);
         }
@@ -59,6 +62,9 @@ impl Agent {
         }
         if self.is_held(cluster, service, aim.task, slot.1) {
             return Err(Wait::VolumeHeld);
+        }
+        if self.lacks_key(cluster, aim.task) {
+            return Err(Wait::Key);
         }
         if let Some(wait) = self.claim_wait(now, cluster, service, slot, aim.task) {
             return Err(wait);
@@ -104,6 +110,19 @@ impl Agent {
             || self.keeps_running_tasks(cluster, service, aim, goals)
             || !goals.starts_beside(service, slot.1, before)
             || (may_evict(aim) && !self.is_prepared(service, slot.1, aim))
+    }
+
+    /// Returns `true` if this node cannot decrypt the values of a task yet. The agent runs again when keys arrive.
+    pub(super) fn lacks_key(&mut self, cluster: StateRef<'_>, task: &TaskSpec) -> bool {
+        let lacks_key = !cluster.intent.encrypted().can_decrypt_values(task, &self.own);
+        self.awaits_key |= lacks_key;
+        lacks_key
+    }
+
+    /// Returns `true` if the slot keeps an outdated task, and this node cannot decrypt the values of its successor.
+    fn is_update_without_key(&mut self, cluster: StateRef<'_>, candidate: Candidate<'_, '_>) -> bool {
+        let Candidate { aim, live, .. } = candidate;
+        live.iter().all(|id| self.tasks[id].report.revision != aim.revision) && self.lacks_key(cluster, aim.task)
     }
 
     /// Returns `true` if another node has some of the task's data.

@@ -7,6 +7,7 @@ mod certificates;
 mod contents;
 mod deployments;
 pub(super) mod destruction;
+mod encryption;
 mod https;
 mod image_tags;
 mod monitoring;
@@ -92,12 +93,16 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, Comman
         Command::HoldVolumes(names) => return Ok(Effect::HoldVolumes(names).into()),
         Command::TakeOver => return Ok(Effect::TakeOver.into()),
         Command::Salvage => return Ok(Effect::Salvage.into()),
-        Command::CreateService(spec) => services::create(ctx, spec),
-        Command::UpdateService { id, version, spec } => services::update(ctx, &id, version, spec),
+        Command::CreateService(spec) => encryption::write(ctx, spec, services::create),
+        Command::UpdateService { id, version, spec } => {
+            encryption::write(ctx, spec, |ctx, spec| services::update(ctx, &id, version, spec))
+        }
         Command::RollbackService { id, version, to } => services::rollback(ctx, &id, version, to),
         Command::PromoteCanary(id) => canary::promote(ctx, id),
         Command::JudgeCanary { service, rollout, evidence } => Ok(canary::judge(ctx, service, rollout, &evidence)),
-        Command::DeployService { id, version, spec } => services::deploy(ctx, &id, version, spec),
+        Command::DeployService { id, version, spec } => {
+            encryption::write(ctx, spec, |ctx, spec| services::deploy(ctx, &id, version, spec))
+        }
         Command::InDeployment { deployment, command } => return in_deployment(ctx, deployment, *command),
         Command::RollbackStack(deployment) => stack_rollback::run(ctx, &deployment),
         Command::DestroyContents(parts) => destruction::destroy(ctx, &parts),

@@ -22,13 +22,15 @@ pub(crate) struct TaskController {
     pub(crate) decisions: Vec<(TaskId, Assignments)>,
     /// The value of [`Record::StoppedSlots`] on disk.
     persisted_slots: BTreeSet<(ServiceId, u32)>,
+    /// The value of [`Intent::trust_changes`](crate::intent::Intent::trust_changes) when the agent last ran.
+    trust_changes: u64,
 }
 
 impl TaskController {
     /// Creates a controller whose agent first reconciles when this node has caught up with the cluster.
     pub(crate) fn new(mut agent: Agent, stopped_slots: BTreeSet<(ServiceId, u32)>) -> Self {
         agent.stopped_slots.clone_from(&stopped_slots);
-        Self { agent, reconcile_due: true, decisions: Vec::new(), persisted_slots: stopped_slots }
+        Self { agent, reconcile_due: true, decisions: Vec::new(), persisted_slots: stopped_slots, trust_changes: 0 }
     }
 
     /// Returns the record that a snapshot of the node's state must include.
@@ -84,8 +86,15 @@ impl TaskController {
         }
 
         self.reconcile_due = false;
+        self.trust_changes = ctx.intent.trust_changes();
+        self.agent.awaits_key = false;
         self.agent.reconcile(ctx.now, ctx.state());
         true
+    }
+
+    /// Makes the agent reconcile if the key that it waits for may have arrived.
+    pub(crate) fn watch_keys(&mut self, ctx: &Context) {
+        self.reconcile_due |= self.agent.awaits_key && self.trust_changes != ctx.intent.trust_changes();
     }
 
     /// Makes the agent reconcile at the next opportunity, even if the plan does not change again.

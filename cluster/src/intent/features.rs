@@ -18,10 +18,12 @@ pub(crate) enum Feature {
     Mounts,
     /// The current version or an earlier version has secrets or configs.
     Files,
+    /// The current version or an earlier version has encrypted values.
+    EncryptedValues,
 }
 
 impl Feature {
-    const ALL: [Self; 5] = [Self::Job, Self::Rollout, Self::Ports, Self::Mounts, Self::Files];
+    const ALL: [Self; 6] = [Self::Job, Self::Rollout, Self::Ports, Self::Mounts, Self::Files, Self::EncryptedValues];
 
     fn is_used_by(self, service: &Service) -> bool {
         match self {
@@ -30,6 +32,7 @@ impl Feature {
             Self::Ports => service.versions().any(|(_, spec)| !spec.endpoint.ports.is_empty()),
             Self::Mounts => service.versions().any(|(_, spec)| !spec.task.container.mounts.is_empty()),
             Self::Files => service.versions().any(|(_, spec)| !spec.task.container.files.is_empty()),
+            Self::EncryptedValues => service.versions().any(|(_, spec)| spec.task.has_ciphertext()),
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod constraint;
 pub mod contents;
 pub mod deployment;
 pub(crate) mod edits;
+pub mod encrypted_values;
 pub mod history;
 pub mod home;
 pub mod image_tag;

@@ -76,13 +76,8 @@ pub fn ports(intent: &Intent) -> Ports {
             let Some(outside) = port.outside() else { continue };
             let is_restored = written.as_ref().is_some_and(|written| !written.contains_key(&outside));
             let since_ms = service.published_ms(outside);
-            let claim = Claim {
-                service: service.id,
-                target: port.target,
-                mode: port.mode,
-                address: port.address(),
-                since_ms,
-            };
+            let claim =
+                Claim { service: service.id, target: port.target, mode: port.mode, address: port.address(), since_ms };
             ranked.entry(outside).or_default().push((is_restored, claim));
         }
     }

@@ -49,6 +49,8 @@ pub enum Wait {
     Home,
     /// Another slot of the service writes to one of the host paths.
     SecondWriter,
+    /// The node has not received the key of the task's encrypted values.
+    Key,
 }
 
 impl Reports {

@@ -59,6 +59,12 @@ pub trait Vault: Debug + Send + Sync {
     /// Decrypts bytes. Returns `None` if they were modified, or if the id or the key is wrong.
     fn decrypt(&self, key: &SecretKey, id: &ObjectId, encrypted: &[u8]) -> Option<Plain>;
 
+    /// Like [`Self::encrypt`], but the same key and bytes always give the same result.
+    fn encrypt_value(&self, key: &SecretKey, plain: &[u8]) -> Vec<u8>;
+
+    /// Decrypts the result of [`Self::encrypt_value`]. Returns `None` if it was modified, or if the key is wrong.
+    fn decrypt_value(&self, key: &SecretKey, encrypted: &[u8]) -> Option<Plain>;
+
     /// Issues a certificate that is signed by the root, and returns it in DER.
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>>;
 
@@ -116,6 +122,14 @@ impl Vault for HashSigner {
 
     fn decrypt(&self, key: &SecretKey, _: &ObjectId, encrypted: &[u8]) -> Option<Plain> {
         encrypted.strip_prefix(tag(key)).map(|plain| Plain(plain.to_vec()))
+    }
+
+    fn encrypt_value(&self, key: &SecretKey, plain: &[u8]) -> Vec<u8> {
+        self.encrypt(key, &key.id(), plain)
+    }
+
+    fn decrypt_value(&self, key: &SecretKey, encrypted: &[u8]) -> Option<Plain> {
+        self.decrypt(key, &key.id(), encrypted)
     }
 
     fn issue(&self, root: &[u8], _: &Plain, subject: Subject) -> Option<Vec<u8>> {

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use super::reported::{Reported, images};
-use super::{Agreement, ContainerView, PeerAgreement, RolloutView, Views};
+use super::{Agreement, ContainerView, PeerAgreement, RolloutView, Views, decrypted};
 use crate::clock::{Instant, Stamp};
 use crate::control::{Context, upgrade};
 use crate::crdt::Dot;
@@ -36,6 +36,8 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
     let now = ctx.now;
     let scopes = plan::plugins::Plugins::new(cluster.membership, cluster.reports);
     let affinities = plan::volumes::Affinities::with_plugins(cluster.intent, scopes);
+    let revoked_writes =
+        cluster.intent.revoked_writes(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64));
 
     Views {
         pool: cluster.plan.pool,
@@ -48,7 +50,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         failovers: failovers(cluster),
         members: cluster.membership.members().values().map(|member| with_current_role(cluster, member)).collect(),
         blocks: cluster.plan.blocks.clone(),
-        services: reported.services.clone(),
+        services: reported.decrypted.services.clone(),
         rollouts: rollouts(cluster),
         removed: cluster.intent.out().clone(),
         nodes: cluster.intent.nodes().clone(),
@@ -76,7 +78,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         attempts: attempts(cluster),
         images: Arc::clone(&reported.images),
         images_away: images(cluster, false),
-        deployments: cluster.intent.deployments().clone(),
+        deployments: reported.decrypted.deployments.clone(),
         image_tags: cluster.intent.image_tags().clone(),
         monitoring: cluster.intent.monitoring().clone(),
         certificates: cluster.intent.certificates().clone(),
@@ -94,8 +96,8 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         routes: plan::routes(&cluster.intent.actor().node, cluster.plan, cluster.membership),
         agreement: agreement(cluster, rounds, now.mono),
         upgrade: upgrade::status(cluster.intent, cluster.membership),
-        conflicts,
-        revoked_writes: cluster.intent.revoked_writes(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
+        conflicts: decrypted::conflicts(cluster.intent, conflicts),
+        revoked_writes: decrypted::conflicts(cluster.intent, revoked_writes),
         trust: Arc::clone(cluster.intent.trust()),
         revoked: cluster.intent.role_log().revoked().collect(),
     }

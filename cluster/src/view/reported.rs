@@ -8,6 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
+use super::decrypted::Decrypted;
 use super::{Services, TaskView, Tasks};
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::Intent;
@@ -24,12 +25,14 @@ use crate::reports::{Head, NodeReport};
 /// The fields of [`Views`](super::Views) that have the same names, and the state that they were computed from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reported {
-    pub(super) services: Services,
+    pub(super) decrypted: Decrypted,
     pub(super) https: Arc<Https>,
     pub(super) tasks: Tasks,
     pub(super) listening: Arc<BTreeMap<TaskId, Listeners>>,
     pub(super) usage: Arc<BTreeMap<TaskId, Usage>>,
     pub(super) images: Arc<BTreeMap<String, BTreeSet<NodeId>>>,
+    /// The services as they are stored.
+    services: Services,
     sources: BTreeMap<NodeId, Source>,
     assignments: Assignments,
     jobs: Vec<ServiceId>,
@@ -129,6 +132,7 @@ impl Reported {
     fn follow_services(&mut self, intent: &Intent) {
         let earlier = self.services.clone();
         self.services.follow(intent);
+        self.decrypted.follow(intent, &self.services);
 
         if self.services.changes(&earlier).any(|change| https_claims(change.before).ne(https_claims(change.after))) {
             self.https = Arc::new(Https::of(intent.services()));

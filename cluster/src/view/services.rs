@@ -92,6 +92,32 @@ impl Services {
         self.list = Arc::new(intent.shared_services().cloned().collect());
     }
 
+    /// Returns the list in which `change` has replaced some services, without changing their names or ids. `result`
+    /// is what it has made of `earlier`, and supplies the services that are unchanged since.
+    pub(super) fn map(
+        &self,
+        earlier: &Self,
+        result: &Self,
+        mut change: impl FnMut(&Service) -> Option<Service>,
+    ) -> Self {
+        if Arc::ptr_eq(&self.list, &earlier.list) {
+            return result.clone();
+        }
+
+        let known = earlier.list.iter().zip(result.list.iter());
+        let pairs = self.list.iter().merge_join_by(known, |one, (other, _)| {
+            if Arc::ptr_eq(one, other) { Ordering::Equal } else { one.spec.name.folded().cmp(other.spec.name.folded()) }
+        });
+        let list = pairs.filter_map(|pair| match pair {
+            EitherOrBoth::Both(service, (before, mapped)) if Arc::ptr_eq(service, before) => Some(Arc::clone(mapped)),
+            EitherOrBoth::Both(service, _) | EitherOrBoth::Left(service) => {
+                Some(change(service).map_or_else(|| Arc::clone(service), Arc::new))
+            }
+            EitherOrBoth::Right(_) => None,
+        });
+        Self { list: Arc::new(list.collect()), positions: self.positions.clone() }
+    }
+
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Service> {
         self.edit().iter_mut().map(Arc::make_mut)
     }

@@ -14,6 +14,7 @@ mod conditions;
 mod data;
 mod durability;
 mod edits;
+mod encrypted_values;
 mod exits;
 mod format_1;
 mod formats;

@@ -118,7 +118,7 @@ fn history_has_both_merged_updates_and_a_rollback_undoes_the_later() {
     update(&mut world, 1, |spec| spec.task.env.push("B=1".to_owned()));
     world.heal();
 
-    let history: Vec<_> = service(&world, 0).history.iter().map(|kept| kept.spec.task.env.concat()).collect();
+    let history: Vec<_> = world.views(0).services[0].history.iter().map(|kept| kept.spec.task.env.concat()).collect();
     assert_eq!(history, ["A=1", "B=1", ""]);
 }
 

@@ -122,7 +122,7 @@ fn partition_keeps_one_run_and_a_concurrent_update() {
     world.side.clear();
     world.run_until("all agree", World::agreed);
 
-    assert_eq!(job(&world, 0).spec.task.env, ["NEW=1"]);
+    assert_eq!(world.views(0).services[0].spec.task.env, ["NEW=1"]);
     assert_eq!(world.core(0).conflicts(), []);
     let ticks: Vec<_> = runs(&world, 0).iter().map(|run| run.tick_ms).collect();
     assert!(ticks.is_sorted_by(|newer, older| newer > older), "{ticks:?}");

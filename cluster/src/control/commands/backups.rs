@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use super::{objects, rows, services};
+use super::{encryption, objects, rows, services};
 use crate::control::Context;
 use crate::control::trust::keys;
 use crate::id::ObjectId;
@@ -58,7 +58,7 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
         }
         BackupCommand::RestoreService { mut spec, contents, anonymous_volume } => {
             ctx.intent.encrypted().pin(&mut spec, &contents);
-            services::insert(ctx, *spec, anonymous_volume.as_ref()).map(drop)
+            encryption::write(ctx, *spec, |ctx, spec| services::insert(ctx, spec, anonymous_volume.as_ref())).map(drop)
         }
     }
 }

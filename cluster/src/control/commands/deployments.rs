@@ -1,5 +1,6 @@
 //! Records the changes that a deployment of a stack makes, so that a rollback can undo them.
 
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use super::rows;
@@ -42,9 +43,17 @@ pub(super) fn record_write(ctx: &mut Context, spec: &ServiceSpec) -> Result<(), 
     };
 
     match before {
-        Some(before) => record(ctx, Deployed::UpdatedService(Replaced::new(before, Some(spec))), Some(spec)),
+        Some(before) => record(ctx, Deployed::UpdatedService(replaced(ctx, before, spec)), Some(spec)),
         None => record(ctx, Deployed::CreatedService(spec.name.clone()), None),
     }
+}
+
+/// Records the settings that an update changes. A value that is only encrypted for the first time has not changed.
+fn replaced(ctx: &Context, before: ServiceSpec, after: &ServiceSpec) -> Box<Replaced> {
+    let mut decryptor = ctx.intent.decryptor();
+    let mut replaced = Replaced::new(decryptor.spec(before.clone()), Some(&decryptor.spec(after.clone())));
+    replaced.spec = before;
+    replaced
 }
 
 /// Records that a service is about to be removed. Outside a deployment, forgets a stack that loses its last service.

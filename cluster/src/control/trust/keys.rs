@@ -9,10 +9,12 @@ use super::write_value;
 use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
-use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::model::contents::ContentRef;
+use crate::intent::model::deployment::Undo;
+use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
+use crate::intent::{Feature, Intent};
 use crate::signer::vault::{Plain, SecretKey};
 use crate::stored::format_1;
 use crate::{plan, wire};
@@ -104,7 +106,7 @@ fn unacknowledged_removals(ctx: &Context, parts: &ObjectId) -> Vec<Key> {
 }
 
 /// Returns a ring that no revoked manager knows. Creates the ring if this node has none.
-fn current_ring(ctx: &mut Context) -> SecretKey {
+pub(crate) fn current_ring(ctx: &mut Context) -> SecretKey {
     let era = ctx.intent.role_log().era();
     let existing = existing_ring(ctx);
     let ring = existing.unwrap_or_else(|| generate_key(ctx));
@@ -152,18 +154,20 @@ pub(super) fn distribute_rings(ctx: &mut Context) {
 
 /// Grants each selected ring that this node has to the `nodes` that lack it, unless it is old and protects nothing.
 pub(super) fn grant_rings(ctx: &mut Context, nodes: &[NodeId], is_selected: impl Fn(&Context, &ObjectId) -> bool) {
-    let in_use = rings_in_use(&ctx.intent);
+    let encrypted = ctx.intent.encrypted();
+    let is_lacking = |id: &ObjectId| nodes.iter().any(|node| encrypted.sealed(id, node).is_none());
+    let mut rings: Vec<_> = encrypted.rings().filter(|(id, _)| is_lacking(id) && is_selected(ctx, id)).collect();
+
+    // This reads all specs, so it is left out in the usual case.
     let current_era = ctx.intent.role_log().era();
-    let needed = ctx.intent.encrypted().rings().filter(|(id, era)| *era == current_era || in_use.contains(id));
-    let rings: Vec<_> = needed.filter(|(id, _)| is_selected(ctx, id)).collect();
+    if rings.iter().any(|(_, era)| *era != current_era) {
+        let in_use = rings_in_use(&ctx.intent);
+        rings.retain(|(id, era)| *era == current_era || in_use.contains(id));
+    }
 
     for (id, era) in rings {
         let lacking: Vec<&NodeId> =
             nodes.iter().filter(|node| ctx.intent.encrypted().sealed(&id, node).is_none()).collect();
-        if lacking.is_empty() {
-            continue;
-        }
-
         let Some(ring) = ring(ctx, &id) else { continue };
         for node in lacking {
             grant_key(ctx, &id, *node, Purpose::Ring(era), &ring);
@@ -186,7 +190,11 @@ pub(super) fn rings_in_use(intent: &Intent) -> BTreeSet<ObjectId> {
 
     let contents = intent.encrypted().contents().values().map(|content| content.ring);
     let earlier = intent.encrypted().versions.iter().map(|version| version.content.ring);
-    wrapped.into_iter().map(|wrapped| wrapped.ring).chain(contents).chain(earlier).collect()
+
+    let versions = intent.services_with(Feature::EncryptedValues).flat_map(Service::versions).map(|(_, spec)| spec);
+    let specs = versions.chain(intent.deployments().iter().flat_map(Undo::specs));
+    let values = specs.flat_map(ServiceSpec::value_keys).map(|key| key.ring);
+    wrapped.into_iter().map(|wrapped| wrapped.ring).chain(contents).chain(earlier).chain(values).collect()
 }
 
 /// Deletes the records of the keys that removed nodes have had, except those that [`is_unreadable`] depends on.

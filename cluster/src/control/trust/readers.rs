@@ -1,6 +1,6 @@
-//! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
-//! Workers that terminate TLS also get the keys of all certificates and password files, and the node of a volume gets
-//! the credentials for its backups.
+//! Grants each worker the keys of the secrets, configs and encrypted values that its tasks need now, or would need if
+//! one node failed. Workers that terminate TLS also get the keys of all certificates and password files, and the node
+//! of a volume gets the credentials for its backups.
 //!
 //! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one forecast per node
 //! that could fail, so that work is spread over several turns. Keys are withdrawn only after all forecasts are done.
@@ -14,9 +14,8 @@ use crate::control::Context;
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::Feature;
 use crate::intent::key::Key;
-use crate::intent::model::contents::ContentRef;
 use crate::intent::model::object::DataKind;
-use crate::intent::trust::keyring::Purpose;
+use crate::intent::trust::keyring::{DerivedKey, Purpose};
 use crate::mutation::{self, Mutation};
 use crate::plan::https::terminates_tls;
 use crate::plan::placement::{Assignments, Inputs};
@@ -30,8 +29,8 @@ pub(super) struct Readers {
     basis: Option<Basis>,
     /// The rings that this node distributes.
     rings: BTreeSet<ObjectId>,
-    /// The secrets and configs of each service that are encrypted with one of `rings`.
-    files: BTreeMap<ServiceId, BTreeSet<ContentRef>>,
+    /// The keys that the tasks of each service need, and that are derived from one of `rings`.
+    keys: BTreeMap<ServiceId, BTreeSet<DerivedKey>>,
     /// The nodes whose failure has not been simulated yet. `None` once unneeded keys have been withdrawn.
     pending_failures: Option<Vec<NodeId>>,
     /// The ids of the keys that workers need, as far as is known so far.
@@ -94,25 +93,25 @@ impl Readers {
 
         let nodes = &ctx.plan.inputs().nodes;
         let has_workers = nodes.iter().any(|node| !node.manager);
-        let files = if has_workers { files_by_service(ctx, &rings) } else { BTreeMap::new() };
+        let keys = if has_workers { keys_by_service(ctx, &rings) } else { BTreeMap::new() };
 
-        let needs_standby_keys = !files.is_empty() && !mutation::on(Mutation::StandbyForgotten);
+        let needs_standby_keys = !keys.is_empty() && !mutation::on(Mutation::StandbyForgotten);
         let failures = if needs_standby_keys { nodes.iter().map(|node| node.id).collect() } else { Vec::new() };
-        Self { basis: None, rings, files, pending_failures: Some(failures), needed: BTreeSet::new() }
+        Self { basis: None, rings, keys, pending_failures: Some(failures), needed: BTreeSet::new() }
     }
 
     /// Grants workers the keys that they need to run these assignments.
     fn grant_needed(&mut self, ctx: &mut Context, assignments: &Assignments) {
-        for (service, files) in &self.files {
+        for (service, keys) in &self.keys {
             let nodes: BTreeSet<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
             for node in nodes {
                 if ctx.intent.role_log().manages(node, false) {
                     continue;
                 }
 
-                for content in files {
-                    if self.needed.insert((content.parts, node)) {
-                        grant_content_key(ctx, content, node);
+                for key in keys {
+                    if self.needed.insert((key.id, node)) {
+                        grant(ctx, *key, node);
                     }
                 }
             }
@@ -130,9 +129,9 @@ impl Readers {
                     continue;
                 }
 
-                for content in self.files.get(&service.id).into_iter().flatten() {
-                    if ctx.intent.encrypted().had_key(content, node) && self.needed.insert((content.parts, *node)) {
-                        grant_content_key(ctx, content, *node);
+                for key in self.keys.get(&service.id).into_iter().flatten() {
+                    if ctx.intent.encrypted().was_granted(key, node) && self.needed.insert((key.id, *node)) {
+                        grant(ctx, *key, *node);
                     }
                 }
             }
@@ -160,7 +159,7 @@ impl Readers {
 
             for node in &workers {
                 if self.needed.insert((content.parts, *node)) {
-                    grant_content_key(ctx, &content, *node);
+                    grant(ctx, content.into(), *node);
                 }
             }
         }
@@ -180,7 +179,7 @@ impl Readers {
                 && self.rings.contains(&content.ring)
                 && self.needed.insert((content.parts, node))
             {
-                grant_content_key(ctx, &content, node);
+                grant(ctx, content.into(), node);
             }
         }
     }
@@ -188,53 +187,66 @@ impl Readers {
     /// Withdraws the keys that workers no longer need.
     ///
     /// A node that is down keeps its keys, because it may return while no manager is up. The record that a node once
-    /// had a key is kept until the contents are deleted.
+    /// had the key of a secret or config is kept until the contents are deleted.
     fn withdraw_unneeded(&self, ctx: &mut Context) {
         let encrypted = ctx.intent.encrypted().clone();
         let is_first_manager = is_first_manager(ctx);
 
-        for (parts, grant) in encrypted.all_handed() {
-            let Purpose::Content(id) = grant.purpose else { continue };
+        for (id, grant) in encrypted.all_handed() {
             let node = grant.node;
+            let may_return = !ctx.membership.is_up(&node) && !ctx.intent.out().contains_key(&node);
+            let is_needed = may_return || self.needed.contains(&(id, node));
 
-            if let Some(content) = encrypted.stored(&id, &parts) {
-                let may_return = !ctx.membership.is_up(&node) && !ctx.intent.out().contains_key(&node);
-                let keep = may_return || self.needed.contains(&(parts, node)) || !self.rings.contains(&content.ring);
-                if grant.sealed.is_some() && !keep {
-                    keys::withdraw_key(ctx, &parts, node, grant.purpose);
+            match grant.purpose {
+                Purpose::Content(object) => {
+                    if let Some(content) = encrypted.stored(&object, &id) {
+                        if grant.sealed.is_some() && !is_needed && self.rings.contains(&content.ring) {
+                            keys::withdraw_key(ctx, &id, node, grant.purpose);
+                        }
+                    } else if is_first_manager && ctx.intent.is_removed(&Key::part(&id, 0)) {
+                        // A key can arrive before its contents, so only a tombstone shows that the contents are gone.
+                        ctx.delete(Key::handed(&id, &node));
+                    }
                 }
-            } else if is_first_manager && ctx.intent.is_removed(&Key::part(&parts, 0)) {
-                // A key can arrive before its contents, so only a tombstone shows that the contents are gone.
-                ctx.delete(Key::handed(&parts, &node));
+                Purpose::Values(ring) if !is_needed && self.rings.contains(&ring) => {
+                    ctx.delete(Key::handed(&id, &node))
+                }
+                Purpose::Values(_) | Purpose::Ring(_) => {}
             }
         }
     }
 }
 
-/// Returns the secrets and configs of each service that are encrypted with one of these rings.
-fn files_by_service(ctx: &Context, rings: &BTreeSet<ObjectId>) -> BTreeMap<ServiceId, BTreeSet<ContentRef>> {
+/// Returns the keys that the tasks of each service need, and that are derived from one of these rings.
+fn keys_by_service(ctx: &Context, rings: &BTreeSet<ObjectId>) -> BTreeMap<ServiceId, BTreeSet<DerivedKey>> {
     let encrypted = ctx.intent.encrypted();
 
-    let mut by_service = BTreeMap::new();
+    let mut by_service: BTreeMap<ServiceId, BTreeSet<DerivedKey>> = BTreeMap::new();
     for service in ctx.intent.services_with(Feature::Files) {
         let mounted = ctx.intent.in_use(service).flat_map(|spec| encrypted.all_mounted(&spec.task));
         let stored = mounted.filter_map(|content| encrypted.stored(&content.id, &content.parts));
-        let files: BTreeSet<ContentRef> = stored.filter(|content| rings.contains(&content.ring)).collect();
-        if !files.is_empty() {
-            by_service.insert(service.id, files);
-        }
+        by_service.entry(service.id).or_default().extend(stored.map(DerivedKey::from));
     }
+    for service in ctx.intent.services_with(Feature::EncryptedValues) {
+        let keys = ctx.intent.in_use(service).flat_map(|spec| spec.task.value_keys());
+        by_service.entry(service.id).or_default().extend(keys);
+    }
+
+    for keys in by_service.values_mut() {
+        keys.retain(|key| rings.contains(&key.ring));
+    }
+    by_service.retain(|_, keys| !keys.is_empty());
     by_service
 }
 
-/// Grants a node the key of a secret or config, unless the node already has it.
-fn grant_content_key(ctx: &mut Context, content: &ContentRef, node: NodeId) {
-    let ContentRef { id, parts, ring, .. } = *content;
-    if ctx.intent.encrypted().sealed(&parts, &node).is_some() {
+/// Grants a node a key, unless the node already has it.
+fn grant(ctx: &mut Context, key: DerivedKey, node: NodeId) {
+    let DerivedKey { purpose, id, ring } = key;
+    if ctx.intent.encrypted().sealed(&id, &node).is_some() {
         return;
     }
 
     if let Some(ring) = keys::ring(ctx, &ring) {
-        keys::grant_key(ctx, &parts, node, Purpose::Content(id), &ring.derive(&parts.0));
+        keys::grant_key(ctx, &id, node, purpose, &ring.derive(&id.0));
     }
 }

@@ -60,6 +60,23 @@ impl<T: Row> Table<T> {
         self.0.is_empty()
     }
 
+    /// Returns the table in which `change` has replaced some records. `result` is what it has made of `earlier`, and
+    /// supplies the records that are unchanged since.
+    pub(crate) fn map(&self, earlier: &Self, result: &Self, mut change: impl FnMut(&T) -> Option<T>) -> Self {
+        if Arc::ptr_eq(&self.0, &earlier.0) {
+            return result.clone();
+        }
+
+        let rows = self.0.iter().map(|(name, row)| {
+            let mapped = match earlier.0.get(name).zip(result.0.get(name)) {
+                Some((before, mapped)) if Arc::ptr_eq(before, row) => Arc::clone(mapped),
+                Some(_) | None => change(row).map_or_else(|| Arc::clone(row), Arc::new),
+            };
+            (name.clone(), mapped)
+        });
+        Self(Arc::new(rows.collect()))
+    }
+
     /// Updates a record after its register has changed. A value that is invalid or under the wrong key is ignored.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) {
         let rows = values::<T>(register.versions()).filter(|row| row.name() == key.name);

@@ -91,12 +91,28 @@ pub struct Handed {
 
 impl Extensible for Handed {}
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Purpose {
     /// The key is a ring that was created in this [era](super::role_log::RoleLog::era).
     Ring(WriteHash),
     /// The key decrypts the secret or config with this id.
     Content(ObjectId),
+    /// The key decrypts values in the specs of one service, and is derived from this ring. Added in format 19.
+    Values(ObjectId),
+}
+
+/// Names a key that managers derive from a ring, and give to the workers that need it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DerivedKey {
+    pub(crate) purpose: Purpose,
+    pub(crate) id: ObjectId,
+    pub(crate) ring: ObjectId,
+}
+
+impl From<ContentRef> for DerivedKey {
+    fn from(content: ContentRef) -> Self {
+        Self { purpose: Purpose::Content(content.id), id: content.parts, ring: content.ring }
+    }
 }
 
 /// Data that only managers can decrypt.
@@ -180,12 +196,28 @@ impl Encrypted {
 
     /// Returns `true` if a node currently has a key that decrypts this version.
     pub fn has_key(&self, content: &ContentRef, node: &NodeId) -> bool {
-        [content.ring, content.parts].iter().any(|key| self.sealed(key, node).is_some())
+        self.holds(&(*content).into(), node)
+    }
+
+    /// Returns `true` if a node currently has a key, or its ring.
+    pub(crate) fn holds(&self, key: &DerivedKey, node: &NodeId) -> bool {
+        [key.ring, key.id].iter().any(|id| self.sealed(id, node).is_some())
+    }
+
+    /// Returns the ids of all keys that a node currently has.
+    pub(crate) fn keys_of(&self, node: &NodeId) -> impl Iterator<Item = ObjectId> {
+        let held = self.all_handed().filter(move |(_, handed)| handed.node == *node && handed.sealed.is_some());
+        held.map(|(id, _)| id)
     }
 
     /// Returns `true` if a node was ever given a key that decrypts this version.
     pub fn had_key(&self, content: &ContentRef, node: &NodeId) -> bool {
-        [content.ring, content.parts].iter().any(|key| self.handed.contains_key(&(*key, node.shown())))
+        self.was_granted(&(*content).into(), node)
+    }
+
+    /// Returns `true` if there is a record that a node was given a key, or its ring.
+    pub(crate) fn was_granted(&self, key: &DerivedKey, node: &NodeId) -> bool {
+        [key.ring, key.id].iter().any(|id| self.handed.contains_key(&(*id, node.shown())))
     }
 
     /// Returns `true` if a node was ever able to decrypt the current data of a secret or config.
@@ -202,7 +234,7 @@ impl Encrypted {
 
         firsts.filter_map(|((id, _), handed)| match handed.purpose {
             Purpose::Ring(era) => Some((*id, era)),
-            Purpose::Content(_) => None,
+            Purpose::Content(_) | Purpose::Values(_) => None,
         })
     }
 

@@ -31,6 +31,11 @@ pub fn order(executor: &Executor, views: &Views, service: &Service, id: TaskId) 
         spec: views.in_force(service).task.clone(),
     };
 
+    if order.spec.has_ciphertext() {
+        let name = &order.service_name;
+        return Err(format!("this node lacks the key of the environment of service {name}: run this on a manager"));
+    }
+
     // With this label, the files would stay mounted on the host.
     order.spec.labels.remove(RELOAD_LABEL);
 

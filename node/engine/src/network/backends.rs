@@ -238,7 +238,11 @@ impl Port<'_> {
                 prefers_local: labels::prefers_local(labels),
                 has_sessions: labels::has_sessions(labels),
                 // The clients of a loopback port are on this machine, and the list is meant for other machines.
-                allowed: if self.claim.address.is_some_and(|address| address.is_loopback()) { None } else { labels::allowed(labels) },
+                allowed: if self.claim.address.is_some_and(|address| address.is_loopback()) {
+                    None
+                } else {
+                    labels::allowed(labels)
+                },
                 backends,
             },
         }

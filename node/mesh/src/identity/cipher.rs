@@ -1,7 +1,7 @@
 //! Symmetric encryption, and sealing of keys for a single node. See
 //! `docs/internals/protocol.md#signatures-and-ciphers`.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::aead::{AES_256_GCM, AES_256_GCM_SIV, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use ed25519_dalek::{SigningKey, VerifyingKey};
@@ -27,6 +27,24 @@ pub(super) fn decrypt(key: &SecretKey, name: &[u8], encrypted: &[u8]) -> Option<
     let mut body = body.to_vec();
     let length =
         cipher(key).open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut body).ok()?.len();
+    body.truncate(length);
+    Some(body)
+}
+
+/// Encrypts with AES-256-GCM-SIV and a fixed nonce, which reveals only whether two inputs with one key are equal.
+pub(super) fn encrypt_value(key: &SecretKey, bytes: &[u8]) -> Vec<u8> {
+    let mut body = bytes.to_vec();
+    value_cipher(key)
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key([0; NONCE_LEN]), Aad::empty(), &mut body)
+        .expect("the input is far below the size limit of AES-GCM-SIV");
+    body
+}
+
+/// Decrypts the output of [`encrypt_value`]. Returns `None` if the data was modified or the key is wrong.
+pub(super) fn decrypt_value(key: &SecretKey, encrypted: &[u8]) -> Option<Vec<u8>> {
+    let nonce = Nonce::assume_unique_for_key([0; NONCE_LEN]);
+    let mut body = encrypted.to_vec();
+    let length = value_cipher(key).open_in_place(nonce, Aad::empty(), &mut body).ok()?.len();
     body.truncate(length);
     Some(body)
 }
@@ -67,6 +85,10 @@ fn cipher(key: &SecretKey) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("the key has the length that AES-256 requires"))
 }
 
+fn value_cipher(key: &SecretKey) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM_SIV, &key.0).expect("the key has the length that AES-256 requires"))
+}
+
 #[cfg(test)]
 mod tests {
     use shoal_cluster::limits::{CONFIG_BYTES_MAX, ENCRYPTION_BYTES_MAX};
@@ -87,6 +109,21 @@ mod tests {
 
         assert_eq!(decrypt(&key, b"one", &[0; 5]), None);
         assert!(!encrypt(&key, b"one", b"password").windows(8).any(|part| part == b"password"));
+    }
+
+    #[test]
+    fn value_has_one_ciphertext_for_each_key() {
+        let key = SecretKey(random());
+        let other = SecretKey(random());
+        let encrypted = encrypt_value(&key, b"password");
+        assert!(!encrypted.windows(8).any(|part| part == b"password"));
+        assert_eq!(encrypt_value(&key, b"password"), encrypted);
+        assert_ne!(encrypt_value(&other, b"password"), encrypted);
+
+        assert_eq!(decrypt_value(&key, &encrypted).as_deref(), Some(&b"password"[..]));
+        assert_eq!(decrypt_value(&other, &encrypted), None);
+        assert_eq!(decrypt_value(&key, &encrypted[1..]), None);
+        assert_eq!(decrypt_value(&key, &[]), None);
     }
 
     #[test]

@@ -98,6 +98,14 @@ impl Vault for Keys {
         cipher::decrypt(key, &id.0, encrypted).map(Plain)
     }
 
+    fn encrypt_value(&self, key: &SecretKey, plain: &[u8]) -> Vec<u8> {
+        cipher::encrypt_value(key, plain)
+    }
+
+    fn decrypt_value(&self, key: &SecretKey, encrypted: &[u8]) -> Option<Plain> {
+        cipher::decrypt_value(key, encrypted).map(Plain)
+    }
+
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>> {
         let issue = || authority::issue_leaf(&root.into(), &KeyPair::try_from(&root_key.0[..])?, subject);
         match issue() {

@@ -165,6 +165,8 @@ impl State {
         anonymous_volumes: Vec<VolumeName>,
     ) -> anyhow::Result<()> {
         let spec = views.saved_spec(service);
+        // No other cluster has the key, so the backup must have the values themselves.
+        anyhow::ensure!(!spec.task.has_ciphertext(), "cannot decrypt the environment of service {}", spec.name);
 
         let mut versions = Vec::new();
         for file in &spec.task.container.files {

@@ -38,6 +38,7 @@ pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
         Some(Wait::RemovedWriter) => "waits until a task of a removed service has stopped writing to its data",
         Some(Wait::Resources) => "waits until other tasks release the host ports or generic resources that it needs",
         Some(Wait::Room) => "waits for room there, which a running task of an unassigned slot still occupies",
+        Some(Wait::Key) => "waits for the key of its environment and command: make sure that a manager is running",
         Some(Wait::Turn) => "waits until the update reaches it, and keeps its task on another node until then",
     };
     Some(reason.to_owned())

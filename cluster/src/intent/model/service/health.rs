@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::SpecError;
+use crate::intent::model::encrypted_values::is_ciphertext;
 
 /// The health check of a task. A field that is `None` takes its value from the image, or else the default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +70,8 @@ impl HealthCheck {
         }
 
         match &self.test {
+            HealthTest::Command(command) if matches!(&command[..], [text] if is_ciphertext(text)) => Ok(()),
+            HealthTest::Shell(line) if is_ciphertext(line) => Ok(()),
             HealthTest::Command(command) if command.first().is_none_or(String::is_empty) => {
                 invalid("the command is empty".to_string())
             }

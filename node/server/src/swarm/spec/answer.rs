@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_api::specs::task_specs;
 use shoal_cluster::intent::model::deployment::STACK_LABEL;
+use shoal_cluster::intent::model::encrypted_values::is_ciphertext;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::{ObjectId, ServiceId};
 use shoal_operations::access::Permissions;
@@ -81,9 +82,16 @@ fn redact(value: &mut Value, own: &str) {
         return;
     }
 
-    if value["NodeID"] != own {
+    if value["NodeID"] != own || has_ciphertext(&value["Spec"]["ContainerSpec"]) {
         hide(value, "this node is a worker, ask a manager");
     }
+}
+
+/// Returns `true` if this node lacks the key of a container's values, as it does once the task has moved away.
+fn has_ciphertext(container: &Value) -> bool {
+    let lists = [&container["Args"], &container["Command"], &container["Env"], &container["Healthcheck"]["Test"]];
+    let mut texts = lists.into_iter().filter_map(Value::as_array).flatten().filter_map(Value::as_str);
+    texts.any(|text| text.split('=').any(is_ciphertext))
 }
 
 fn hide(value: &mut Value, reason: &str) {
@@ -140,5 +148,12 @@ mod tests {
         let rest = json!([shown[1], shown[2], shown[3]]).to_string();
         assert!(!rest.contains("KEY") && !rest.contains("key") && !rest.contains("password"), "{rest}");
         assert_eq!(shown[2]["Spec"]["Labels"]["Env"], "kept");
+    }
+
+    #[test]
+    fn local_task_without_its_key_is_redacted() {
+        let mut task = json!({ "NodeID": "own", "Spec": { "ContainerSpec": { "Env": ["KEY=\0abc"] } } });
+        redact(&mut task, "own");
+        assert_eq!(task["Spec"]["ContainerSpec"], json!({ "Hidden": "Env: this node is a worker, ask a manager" }));
     }
 }
