@@ -1,7 +1,8 @@
 //! Reads the `depends_on` keys, which order a deployment.
 //!
-//! `docker stack` ignores this key, so existing files contain dependencies that can never be met. Such a dependency is
-//! dropped with a warning, and is never an error. See `docs/guides/stacks.md#deployment-order`.
+//! `docker stack` ignores the short syntax, so existing files list dependencies that can never be met. They only set an
+//! order, and are dropped with a warning. A dependency on health or completion guards its service, so it is an error if
+//! it cannot be met. See `docs/guides/stacks.md#deployment-order`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use bollard::models::{ServiceSpec, TaskSpecRestartPolicyConditionEnum as Restart
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 
 use super::ReadContext;
-use super::tree::{ComposeError, Located, invalid};
+use super::tree::{self, ComposeError, Located, invalid};
 
 /// The dependencies of each service, by its name in the cluster. They contain no cycle.
 pub type Dependencies = BTreeMap<String, Vec<Dependency>>;
@@ -22,6 +23,13 @@ pub struct Dependency {
     pub condition: Condition,
     /// If `false`, the dependent service is also deployed when this service fails.
     pub required: bool,
+}
+
+impl Dependency {
+    /// Returns `true` if the dependent service must not be deployed unless this service is healthy or has completed.
+    pub fn is_guard(&self) -> bool {
+        self.required && self.condition != Condition::Started
+    }
 }
 
 /// The `condition` of a dependency.
@@ -54,37 +62,60 @@ pub(super) fn read(
     specs: &[ServiceSpec],
     context: &ReadContext<'_>,
     warnings: &mut Vec<String>,
-) -> Dependencies {
+) -> Result<Dependencies, ComposeError> {
     let specs: BTreeMap<&str, &ServiceSpec> =
         specs.iter().filter_map(|spec| Some((spec.name.as_deref()?, spec))).collect();
 
     let mut dependencies = Dependencies::new();
+    let mut errors = Vec::new();
     for (name, at) in entries {
         let mut warn = |text: String| warnings.push(format!("service {name}: `depends_on` {text}"));
-        let keys = at.entries().unwrap_or_default();
-        let Some((_, at)) = keys.iter().find(|(key, _)| *key == "depends_on") else { continue };
+        let Some(at) = at.get("depends_on") else { continue };
 
-        for mut dependency in declared(at, &mut warn) {
+        for dependency in declared(&at, &mut warn, &mut errors) {
             let scoped = context.scoped(&dependency.service);
-            if adapt(&mut dependency, specs.get(scoped.as_str()).copied(), &mut warn) {
-                let dependency = Dependency { service: scoped, ..dependency };
-                dependencies.entry(context.scoped(name)).or_default().push(dependency);
+            let target = specs.get(scoped.as_str()).copied();
+            let other = &dependency.service;
+
+            match obstacle(dependency.condition, target) {
+                Some(why) if dependency.is_guard() => {
+                    errors.push(invalid(&at, format!("cannot wait for {other}: {why}, or add `required: false`")));
+                }
+                Some(why) if dependency.required => warn(format!("{other} is ignored: {why}")),
+                Some(_) => {}
+                None if target.is_some_and(has_no_replicas) => {
+                    warn(format!("{other} is ignored: that service has 0 replicas"));
+                }
+                None => {
+                    if let Some(caveat) = target.and_then(|target| caveat(dependency.condition, target)) {
+                        warn(format!("{other} {caveat}"));
+                    }
+                    let dependency = Dependency { service: scoped, ..dependency };
+                    dependencies.entry(context.scoped(name)).or_default().push(dependency);
+                }
             }
         }
     }
 
-    // The weakest condition goes first, so that a migration keeps its place if it also lists the application.
-    break_cycles(&mut dependencies, |condition| condition == Condition::Started, warnings);
-    break_cycles(&mut dependencies, |_| true, warnings);
-    dependencies
+    // The weak dependencies go first, so that a migration keeps its place if it also lists the application.
+    for (name, target) in break_cycles(&mut dependencies, |dependency| !dependency.is_guard()) {
+        warnings.push(format!("service {name}: `depends_on` {target} is ignored: it is part of a cycle"));
+    }
+    for (name, target) in break_cycles(&mut dependencies, |_| true) {
+        let reason = format!("{name} waits for {target} in a cycle: remove one dependency of the cycle");
+        errors.push(ComposeError::Value { path: "depends_on".to_owned(), reason });
+    }
+
+    tree::combine(errors)?;
+    Ok(dependencies)
 }
 
 /// Returns the dependencies in the short or the long syntax, with the service names of the file.
-fn declared(at: &Located<'_>, warn: &mut impl FnMut(String)) -> Vec<Dependency> {
+fn declared(at: &Located<'_>, warn: &mut impl FnMut(String), errors: &mut Vec<ComposeError>) -> Vec<Dependency> {
     let started = |service: String| Dependency { service, condition: Condition::Started, required: true };
     let Ok(entries) = at.entries() else {
         let names = at.texts().unwrap_or_else(|error| {
-            warn(format!("is ignored: {error}"));
+            errors.push(error);
             Vec::new()
         });
         return BTreeSet::from_iter(names).into_iter().map(started).collect();
@@ -93,10 +124,9 @@ fn declared(at: &Located<'_>, warn: &mut impl FnMut(String)) -> Vec<Dependency> 
     let mut dependencies = Vec::new();
     for (name, at) in entries {
         let mut dependency = started(name.to_owned());
-        let mut errors = Vec::new();
-        super::tree::each(&at, &mut errors, |key, at| read_option(key, &at, &mut dependency));
-        for error in errors {
-            warn(format!("has a setting that is ignored: {error}"));
+        tree::each(&at, errors, |key, at| read_option(key, &at, &mut dependency));
+        if at.get("restart").is_some_and(|restart| restart.boolean() == Ok(true)) {
+            warn(format!("{name} does not restart this service: use `shoal service restart`"));
         }
         dependencies.push(dependency);
     }
@@ -113,53 +143,58 @@ fn read_option(key: &str, at: &Located<'_>, dependency: &mut Dependency) -> Resu
                 found.ok_or_else(|| invalid(at, format!("expected one of {}", all.map(Condition::word).join(", "))))?;
         }
         "required" => dependency.required = at.boolean()?,
-        "restart" if at.boolean()? => {
-            return Err(invalid(at, "services are not restarted with their dependencies: use `shoal service restart`"));
+        "restart" => {
+            at.boolean()?;
         }
-        "restart" => {}
         _ => return Err(at.unknown()),
     }
     Ok(())
 }
 
-/// Adapts a dependency to the service that it names. Returns `false` if a deployment cannot wait for that service.
-fn adapt(dependency: &mut Dependency, target: Option<&ServiceSpec>, warn: &mut impl FnMut(String)) -> bool {
-    let name = dependency.service.as_str();
+/// Returns the reason why a service can never meet a condition, and the remedy.
+fn obstacle(condition: Condition, target: Option<&ServiceSpec>) -> Option<&'static str> {
     let Some(target) = target else {
-        if dependency.required {
-            warn(format!("{name} is ignored: the files declare no such service, or its profile is not selected"));
-        }
-        return false;
+        return Some("the files declare no such service, or its profile is not selected. Add the service");
     };
     if is_scheduled(target) {
-        warn(format!("{name} is ignored: a deployment does not wait for a scheduled job"));
-        return false;
-    }
-    if has_no_replicas(target) {
-        warn(format!("{name} is ignored: that service has 0 replicas"));
-        return false;
+        return Some("a deployment does not wait for a scheduled job. Remove the dependency");
     }
 
-    let task = target.task_template.as_ref();
-    let health = task.and_then(|task| task.container_spec.as_ref()?.healthcheck.as_ref()?.test.as_ref()?.first());
-    let restart = task.and_then(|task| task.restart_policy.as_ref()?.condition);
-    match (dependency.condition, restart) {
-        (Condition::Healthy, _) if health.is_none_or(|kind| kind == "NONE") => warn(format!(
-            "{name} has no `healthcheck`: unless its image has a health check, it is healthy as soon as it runs"
-        )),
-        (Condition::Completed, Some(Restart::ANY)) => {
-            warn(format!("{name} is always restarted and never completes: the deployment only waits until it starts"));
-            dependency.condition = Condition::Started;
+    match condition {
+        Condition::Healthy if health_test(target) == Some("NONE") => {
+            Some("its health check is disabled. Use the condition service_started")
         }
-        (Condition::Completed, None) if !is_job(target) => warn(format!(
-            "{name} is not a job, so it runs again after each exit: give it `deploy.mode: replicated-job`"
-        )),
-        _ => {}
+        Condition::Completed if restart_condition(target) == Some(Restart::ANY) => {
+            Some("it is always restarted and never completes. Give it `restart: on-failure`")
+        }
+        Condition::Started | Condition::Healthy | Condition::Completed => None,
     }
-    true
 }
 
-fn is_job(spec: &ServiceSpec) -> bool {
+/// Describes how a service meets a condition, if its file does not make that clear.
+fn caveat(condition: Condition, target: &ServiceSpec) -> Option<&'static str> {
+    match condition {
+        Condition::Healthy if health_test(target).is_none() => {
+            Some("has no `healthcheck`: unless its image has a health check, it is healthy as soon as it runs")
+        }
+        Condition::Completed if restart_condition(target).is_none() && !is_job(target) => {
+            Some("is not a job, so it runs again after each exit: give it `deploy.mode: replicated-job`")
+        }
+        Condition::Started | Condition::Healthy | Condition::Completed => None,
+    }
+}
+
+/// Returns the first word of a service's health check, which is its kind.
+fn health_test(spec: &ServiceSpec) -> Option<&str> {
+    let container = spec.task_template.as_ref()?.container_spec.as_ref()?;
+    container.healthcheck.as_ref()?.test.as_ref()?.first().map(String::as_str)
+}
+
+fn restart_condition(spec: &ServiceSpec) -> Option<Restart> {
+    spec.task_template.as_ref()?.restart_policy.as_ref()?.condition
+}
+
+pub(super) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.as_ref().is_some_and(|mode| mode.replicated_job.is_some() || mode.global_job.is_some())
 }
 
@@ -170,8 +205,9 @@ fn has_no_replicas(spec: &ServiceSpec) -> bool {
     replicas.or(completions) == Some(0)
 }
 
-/// Drops each dependency that is part of a cycle and whose condition matches.
-fn break_cycles(dependencies: &mut Dependencies, matches: impl Fn(Condition) -> bool, warnings: &mut Vec<String>) {
+/// Drops each dependency that is part of a cycle and matches. Returns the services at both ends of each.
+fn break_cycles(dependencies: &mut Dependencies, matches: impl Fn(&Dependency) -> bool) -> Vec<(String, String)> {
+    let mut dropped = Vec::new();
     let before = dependencies.clone();
     let mut reachable: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
 
@@ -179,14 +215,15 @@ fn break_cycles(dependencies: &mut Dependencies, matches: impl Fn(Condition) -> 
         list.retain(|dependency| {
             let target = &dependency.service;
             let reached = reachable.entry(target.clone()).or_insert_with(|| reachable_from(target, &before));
-            let is_dropped = matches(dependency.condition) && reached.contains(name.as_str());
+            let is_dropped = matches(dependency) && reached.contains(name.as_str());
             if is_dropped {
-                warnings.push(format!("service {name}: `depends_on` {target} is ignored: it is part of a cycle"));
+                dropped.push((name.clone(), target.clone()));
             }
             !is_dropped
         });
     }
     dependencies.retain(|_, list| !list.is_empty());
+    dropped
 }
 
 /// Returns the services that a service depends on, directly or indirectly.
@@ -205,8 +242,7 @@ fn reachable_from<'a>(start: &str, dependencies: &'a Dependencies) -> BTreeSet<&
 mod tests {
     use super::*;
 
-    /// Returns one line for each dependency of the services in these files, and the warnings.
-    fn read(files: &[&str]) -> (Vec<String>, Vec<String>) {
+    fn stack(files: &[&str]) -> Result<crate::Stack, ComposeError> {
         let context = ReadContext {
             build: false,
             profiles: &[],
@@ -217,8 +253,12 @@ mod tests {
             check: &|_| Ok(()),
         };
         let texts: Vec<String> = files.iter().map(|services| format!("services: {{ {services} }}")).collect();
-        let stack = crate::read(&texts, &context).unwrap();
+        crate::read(&texts, &context)
+    }
 
+    /// Returns one line for each dependency of the services in these files, and the warnings.
+    fn read(files: &[&str]) -> (Vec<String>, Vec<String>) {
+        let stack = stack(files).unwrap();
         let mut lines = Vec::new();
         for (name, list) in &stack.dependencies {
             for Dependency { service, condition, required } in list {
@@ -247,13 +287,10 @@ mod tests {
         for (depends_on, target, kept, warning) in [
             ("[gone]", "init: true", None, "no such service"),
             ("[a]", "init: true", None, "cycle"),
-            ("[{ b: c }]", "init: true", None, "expected a string"),
             ("[b]", "scale: 0", None, "0 replicas"),
-            (completed, scheduled, None, "scheduled job"),
-            ("{ b: { condition: soon } }", "init: true", Some("Started"), "expected one of service_started"),
+            ("[b]", scheduled, None, "scheduled job"),
             ("{ b: { restart: true } }", "init: true", Some("Started"), "shoal service restart"),
             (healthy, "init: true", Some("Healthy"), "no `healthcheck`"),
-            (completed, "restart: always", Some("Started"), "never completes"),
             (completed, "init: true", Some("Completed"), "is not a job"),
         ] {
             let file = format!("a: {{ image: i, depends_on: {depends_on} }}, b: {{ image: i, {target} }}");
@@ -261,6 +298,30 @@ mod tests {
             assert_eq!(lines, Vec::from_iter(kept.map(|condition| format!("s_a s_b {condition}"))), "{file}");
             assert!(warnings.len() == 1 && warnings[0].contains(warning), "{file}: {warnings:?}");
         }
+    }
+
+    #[test]
+    fn guards_that_cannot_apply_fail() {
+        let healthy = "{ b: { condition: service_healthy } }";
+        let completed = "{ b: { condition: service_completed_successfully } }";
+        for (depends_on, target, expected) in [
+            ("{ gone: { condition: service_healthy } }", "init: true", "no such service"),
+            (healthy, "profiles: [x]", "profile is not selected"),
+            (healthy, "healthcheck: { disable: true }", "is disabled"),
+            (healthy, "depends_on: { a: { condition: service_healthy } }", "cycle"),
+            (completed, "restart: always", "never completes"),
+            (completed, "deploy: { mode: replicated-job, labels: { shoal.schedule: '@daily' } }", "scheduled job"),
+            ("[{ b: c }]", "init: true", "expected a string"),
+            ("{ b: { condition: soon } }", "init: true", "expected one of service_started"),
+            ("{ b: { conditon: service_healthy } }", "init: true", "is not supported"),
+        ] {
+            let file = format!("a: {{ image: i, depends_on: {depends_on} }}, b: {{ image: i, {target} }}");
+            let error = stack(&[&file]).unwrap_err().to_string();
+            assert!(error.contains(expected), "{file}: {error}");
+        }
+
+        let optional = "a: { image: i, depends_on: { gone: { condition: service_healthy, required: false } } }";
+        assert_eq!(read(&[optional]), (vec![], vec![]));
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! Parses an `env_file` as `docker compose` does, with quotes, comments, escapes, variables and multi-line values.
 //!
-//! Where Compose would lose a part of a value or reject it, the value is kept as written and causes a warning.
+//! Where Compose would lose a part of a value or reject it, the value is kept as written and has a warning.
 
-use super::interpolate;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::{interpolate, unresolved};
 
 /// One variable of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -12,8 +15,40 @@ pub struct Entry<'a> {
     pub value: Option<String>,
     /// The value as `docker stack deploy` reads it, if it is on one line.
     pub verbatim: Option<&'a str>,
-    /// Why the value is kept as written, after the line number. It never contains the value, which may be a secret.
+    /// Why the value is ambiguous, after the line number. It never contains the value, which may be a secret.
     pub warning: Option<String>,
+}
+
+impl Entry<'_> {
+    /// Returns the value, with a mark if it is ambiguous. `path` is the file of the entry.
+    pub(super) fn marked_value(&self, path: &Path) -> Option<String> {
+        let mark =
+            self.warning.as_ref().map(|warning| unresolved::ambiguous(&format!("{}: {warning}", path.display())));
+        Some(self.value.clone()? + mark.as_deref().unwrap_or_default())
+    }
+}
+
+/// The variables that files such as `.env` provide for Compose files.
+///
+/// An ambiguous value has a mark that [`read`](crate::read) understands, so it is an error only if the stack uses it.
+#[derive(Default)]
+pub struct FileVariables(BTreeMap<String, String>);
+
+impl FileVariables {
+    /// Adds a file, which overrides the earlier files. References in its values prefer `environment`.
+    ///
+    /// # Errors
+    /// Returns the number of the first invalid line.
+    pub fn add(&mut self, path: &Path, text: &str, environment: &dyn Fn(&str) -> Option<String>) -> Result<(), usize> {
+        for entry in parse_after(text, environment, &|name| self.get(name))? {
+            self.0.extend(entry.marked_value(path).map(|value| (entry.name.to_owned(), value)));
+        }
+        Ok(())
+    }
+
+    pub fn get(&self, name: &str) -> Option<String> {
+        self.0.get(name).cloned()
+    }
 }
 
 /// A value, and the text that follows it.
@@ -33,10 +68,7 @@ pub fn parse<'a>(text: &'a str, variables: &dyn Fn(&str) -> Option<String>) -> R
 }
 
 /// Like [`parse`], for one of several files. An earlier line of this file overrides the earlier files.
-///
-/// # Errors
-/// Returns the number of the first invalid line.
-pub fn parse_after<'a>(
+pub(super) fn parse_after<'a>(
     text: &'a str,
     variables: &dyn Fn(&str) -> Option<String>,
     earlier_files: &dyn Fn(&str) -> Option<String>,
@@ -71,8 +103,7 @@ pub fn parse_after<'a>(
         let scanned = value(&rest[line.len() - verbatim.trim_start().len()..], &look_up);
         let line_breaks = rest[..rest.len() - scanned.rest.len()].matches('\n').count();
 
-        let warning =
-            scanned.problem.map(|problem| format!("line {number}: {name} is used as written, because {problem}"));
+        let warning = scanned.problem.map(|problem| format!("line {number}: the value of {name} {problem}"));
 
         earlier.insert(name, scanned.value.clone());
         let verbatim = (line_breaks == 0).then_some(verbatim);
@@ -109,8 +140,7 @@ fn value<'a>(text: &'a str, variables: &dyn Fn(&str) -> Option<String>) -> Scann
     let expand = |template: &str, written: String, rest| match interpolate::if_all_set(template, variables) {
         Some(value) => Scanned { value, rest, problem: None },
         None => {
-            let problem =
-                "it refers to a variable that is not set: put the value in single quotes, or set the variable";
+            let problem = "refers to a variable that is not set: set the variable, or put the value in single quotes";
             Scanned { value: written, rest, problem: Some(problem) }
         }
     };
@@ -129,7 +159,7 @@ fn value<'a>(text: &'a str, variables: &dyn Fn(&str) -> Option<String>) -> Scann
         Some((inside, rest)) if quote == '"' => expand(&unescape(&inside, "$$"), unescape(&inside, "$"), rest),
         Some((inside, rest)) => Scanned { value: inside, rest, problem: None },
         None => {
-            let problem = Some("its quotes do not match: escape inner quotes with a backslash");
+            let problem = Some("has quotes that do not match: escape inner quotes with a backslash");
             Scanned { value: without_quotes(line).to_owned(), rest: after_line, problem }
         }
     }
@@ -223,9 +253,9 @@ mod tests {
     #[test]
     fn values_that_compose_would_lose_are_kept() {
         for (text, value, why) in [
-            ("\nA=$2y$10$secret", "$2y$10$secret", "line 2: A is used as written, because it refers"),
-            ("B='x\ny'\nA=\"secret", "\"secret", "line 3: A is used as written, because its quotes"),
-            ("A=\"a\"secret\"", "a\"secret", "line 1: A is used as written, because its quotes"),
+            ("\nA=$2y$10$secret", "$2y$10$secret", "line 2: the value of A refers"),
+            ("B='x\ny'\nA=\"secret", "\"secret", "line 3: the value of A has quotes"),
+            ("A=\"a\"secret\"", "a\"secret", "line 1: the value of A has quotes"),
         ] {
             let (read, warning) = last(text);
             assert_eq!(read, value);

@@ -18,7 +18,7 @@ struct Source {
     is_raw: bool,
 }
 
-/// Reads the files of a service's `env_file`.
+/// Reads the files of a service's `env_file`. Ambiguous values have marks, because `environment` may override them.
 pub(super) fn env_files(
     service: &str,
     at: &Located<'_>,
@@ -48,8 +48,7 @@ pub(super) fn env_files(
             if let (Some(value), Some(verbatim)) = (&entry.value, entry.verbatim) {
                 scope.docker_readings.add(&context.scoped(service), entry.name, value, verbatim);
             }
-            scope.warnings.extend(entry.warning.map(|warning| format!("{path}: {warning}")));
-            variables.push((entry.name.to_owned(), entry.value));
+            variables.push((entry.name.to_owned(), entry.marked_value(Path::new(&path))));
         }
     }
     Ok(variables)

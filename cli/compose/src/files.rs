@@ -204,10 +204,24 @@ impl DataSection {
     }
 }
 
-/// Returns the names that services and their builds list under the key `secrets` or `configs`.
+/// Returns the names that services and their builds list under `secrets`, `configs`, `volumes` or `networks`.
 pub(super) fn names_in<'a>(services: impl Iterator<Item = &'a Value>, key: &str) -> BTreeSet<&'a str> {
-    let lists = services.flat_map(|service| [&service[key], &service["build"][key]]).filter_map(Value::as_array);
-    lists.flatten().filter_map(|item| item.get("source").unwrap_or(item).as_str()).collect()
+    let mut names = BTreeSet::new();
+    for listed in services.flat_map(|service| [&service[key], &service["build"][key]]) {
+        names.extend(listed.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));
+
+        let items = listed.as_array().into_iter().flatten();
+        let sources = items.filter_map(|item| item.get("source").unwrap_or(item).as_str());
+        // The short syntax of a mount continues after a colon.
+        names.extend(sources.filter_map(|source| source.split(':').next()));
+    }
+    names
+}
+
+/// Returns the names under `key` that only the services outside `selected` use. `services` is the whole section.
+pub(super) fn only_in_skipped<'a>(services: &'a Value, selected: &[&'a Value], key: &str) -> BTreeSet<&'a str> {
+    let all = services.as_object().into_iter().flat_map(|services| services.values());
+    &names_in(all, key) - &names_in(selected.iter().copied(), key)
 }
 
 fn blob(

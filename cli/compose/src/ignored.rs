@@ -1,68 +1,102 @@
-//! Handles Compose keys that are meant for a single machine.
+//! Handles the Compose keys that a service in a cluster cannot apply.
 //!
-//! If a service works without the key, the key is ignored with a warning. If ignoring the key would change what the
-//! author intended, it is rejected with an error that suggests an alternative.
+//! Such a key is accepted only if it is known to be harmless, or if its value asks for what happens anyway. Everything
+//! else is an error that says what to write instead.
 
+use std::collections::BTreeSet;
+
+use super::ReadContext;
 use super::tree::{ComposeError, Located, invalid};
 
-/// Adds a warning for an ignored key, or returns an error for an unsupported key.
-pub(super) fn key(what: &str, key: &str, at: &Located<'_>, warnings: &mut Vec<String>) -> Result<(), ComposeError> {
-    // Ignoring `network_mode: none` would give network access to a service that must not have it.
-    let disables_network = key == "network_mode" && at.text().is_ok_and(|mode| mode == "none");
-    let Some(why) = ignored(key).filter(|_| !disables_network) else {
-        return Err(match instead(key) {
-            Some(instead) => invalid(at, format!("is not supported: {instead}")),
-            None => at.unknown(),
-        });
-    };
+/// The keys that change neither what a service can reach nor what it can do, whatever their value is.
+const HARMLESS: [&str; 8] =
+    ["annotations", "attach", "develop", "enable_ipv6", "expose", "mem_swappiness", "platform", "pull_policy"];
 
-    warnings.push(format!("{what}: `{key}` is ignored: {why}"));
-    Ok(())
+/// Returns `true` if the value of a service's key has no effect on a deployment.
+pub(super) fn is_unread(key: &str, context: &ReadContext<'_>) -> bool {
+    key.starts_with("x-") || HARMLESS.contains(&key) || (key == "build" && !context.build)
 }
 
-/// Returns `true` if a service behaves the same without a key. A link with an alias adds a name, so it matters.
-pub(super) fn is_harmless(key: &str, at: &Located<'_>) -> bool {
+/// Accepts a key that is not applied, or returns the error for it. A key without any effect is added to `harmless`.
+pub(super) fn key(key: &str, at: &Located<'_>, harmless: &mut BTreeSet<String>) -> Result<(), ComposeError> {
+    if HARMLESS.contains(&key) {
+        harmless.insert(format!("`{key}`"));
+        return Ok(());
+    }
+
+    let Some(instead) = instead(key) else { return Err(at.unknown()) };
+    if happens_anyway(key, at) { Ok(()) } else { Err(invalid(at, format!("is not supported: {instead}"))) }
+}
+
+/// Returns `true` if a value is empty, or describes what every task gets.
+fn happens_anyway(key: &str, at: &Located<'_>) -> bool {
+    let is_one_of = |words: &[&str]| at.text().is_ok_and(|text| words.contains(&text.as_str()));
+    if at.is_empty() || is_one_of(&[""]) {
+        return true;
+    }
+
     match key {
-        "expose" | "pull_policy" | "develop" | "attach" | "annotations" => true,
-        "links" | "external_links" => at.texts().is_ok_and(|links| links.iter().all(|link| !link.contains(':'))),
+        "pid" | "uts" | "cgroup" | "cgroupns_mode" => is_one_of(&["private"]),
+        // `shareable` matters only to the services that join the namespace, and they get the error.
+        "ipc" => is_one_of(&["private", "shareable"]),
+        "runtime" => is_one_of(&["runc", "crun", "io.containerd.runc.v2"]),
+        "isolation" => is_one_of(&["default"]),
+        "oom_kill_disable" => at.boolean() == Ok(false),
+        "enable_ipv4" => at.boolean() == Ok(true),
+        // Services on a common network resolve each other's names.
+        "external_links" => at
+            .texts()
+            .is_ok_and(|links| links.iter().all(|link| link.split_once(':').is_none_or(|(name, alias)| name == alias))),
         _ => false,
     }
 }
 
-/// Returns the reason why a key is ignored.
-fn ignored(key: &str) -> Option<&'static str> {
-    Some(match key {
-        "build" => "pass --build to build the image",
-        "links" | "external_links" => "services resolve by their names: add other names to `aliases` under `networks`",
-        "container_name" => {
-            "that name does not resolve: if other services use it, add it to `aliases` under `networks`"
-        }
-        "platform" => "each node pulls missing images for its own platform",
-        "network_mode" => "to use the host's network, attach the service to an external network named `host`",
-        "privileged" => "tasks cannot run privileged: list the capabilities that the service needs in `cap_add`",
-        "pid" | "ipc" | "uts" | "cgroup" | "cgroupns_mode" => "each task has its own namespaces",
-        "cgroup_parent" => "tasks run in the cgroup of their node: set limits with `deploy.resources`",
-        "mac_address" | "domainname" | "ipv4_address" | "ipv6_address" | "link_local_ips" => {
-            "task addresses are assigned automatically: use the service name to reach a task"
-        }
-        "enable_ipv4" => "network addresses are assigned automatically",
-        "enable_ipv6" => "tasks always have an IPv6 address: for AAAA records, add the service label `shoal.ipv6=on`",
-        "runtime" | "isolation" => "each node has one runtime: set it with `shoal up --runtime`",
-        "oom_kill_disable" | "mem_swappiness" => "the kernel's defaults apply",
-        _ => return None,
-    })
-}
-
-/// Returns the alternative to a key that cannot be ignored.
+/// Returns the alternative to a key that cannot be applied.
 fn instead(key: &str) -> Option<&'static str> {
     Some(match key {
-        "network_mode" => "every service must be on a network, so use one with `internal: true`",
+        "pid" => "a task cannot see the processes of another service, so remove it, or write `pid: host`",
+        "ipc" => "each task has its own IPC namespace, so remove it, and set `shm_size` if you need more shared memory",
+        "uts" => "for the node's host name, write `hostname: \"{{.Node.Hostname}}\"`",
+        "cgroup" | "cgroupns_mode" => "remove it, and mount /sys/fs/cgroup under `volumes` to read the node's cgroups",
+        "cgroup_parent" => "remove it, and set limits with `deploy.resources`",
+        "domainname" => "write the full name in `hostname`",
+        "mac_address" => "addresses are assigned automatically, so remove it",
+        "ipv4_address" | "ipv6_address" | "link_local_ips" => {
+            "addresses are assigned automatically, so remove it, and use the service's name instead of the address"
+        }
+        "enable_ipv4" => "tasks always get an IPv4 address, so remove it",
+        "external_links" => "remove the alias, and add it to `aliases` under `networks` in the other service",
+        "runtime" => "each node has one runtime, so remove it, and set the runtime with `shoal up --runtime`",
+        "oom_kill_disable" => "use `oom_score_adj`",
         "cpu_quota" | "cpu_period" | "cpu_shares" | "cpuset" | "cpu_count" | "cpu_percent" => "use `cpus`",
         "memswap_limit" => "remove it, because memory and swap together are limited to twice the `mem_limit`",
         "volumes_from" | "volume_driver" => {
             "declare a volume in the top-level `volumes` section, and list it under `volumes` in each service"
         }
-        "credential_spec" => "remove it, because it applies only to Windows",
+        "credential_spec" | "isolation" => "remove it, because it applies only to Windows",
         _ => return None,
     })
+}
+
+/// Accepts one of a network's `driver_opts`, or returns the error for it.
+pub(super) fn network_option(
+    option: &str,
+    at: &Located<'_>,
+    harmless: &mut BTreeSet<String>,
+) -> Result<(), ComposeError> {
+    let instead = match option.trim_prefix("com.docker.network.") {
+        // Traffic between nodes is always encrypted.
+        "encrypted" => return Ok(()),
+        "bridge.enable_icc" | "bridge.enable_ip_masquerade" if at.boolean()? => return Ok(()),
+        "bridge.host_binding_ipv4" if at.text()? == "0.0.0.0" => return Ok(()),
+        "mtu" | "driver.mtu" | "bridge.name" | "container_iface_prefix" | "driver.overlay.vxlanid_list" => {
+            harmless.insert(format!("the network option `{option}`"));
+            return Ok(());
+        }
+        "bridge.enable_icc" => "put the services that must not reach each other on different networks",
+        "bridge.enable_ip_masquerade" => "to block outbound access, write `internal: true`",
+        "bridge.host_binding_ipv4" => "write the address in each port, as in `127.0.0.1:8080:80`",
+        _ => "remove it",
+    };
+    Err(invalid(at, format!("is not supported: {instead}")))
 }

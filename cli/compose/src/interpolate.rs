@@ -5,48 +5,29 @@
 //! - `${NAME+other}` uses the other text if the variable is set.
 //!
 //! With a colon before the operator, as in `${NAME:-default}`, an empty variable is treated as not set. The text after
-//! the operator can contain variables too. `$$` is a literal dollar sign. As in `docker compose`, a plain reference to
-//! an unset variable produces an empty string and a warning.
-
-use std::collections::BTreeSet;
+//! the operator can contain variables too. `$$` is a literal dollar sign. A plain reference to an unset variable
+//! produces a [mark](super::unresolved).
+//!
+//! Errors never contain the text of a value, which may be a password with a dollar sign in it.
 
 use serde_json::Value;
 
 use super::tree::ComposeError;
+use super::unresolved::{self, Unresolved};
 
 /// Maximum nesting depth of variables.
 const DEPTH_MAX: usize = 8;
 /// Maximum size of a value after interpolation.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// Looks up variables and records the names that are not set.
-pub(super) struct Variables<'a> {
-    given: &'a dyn Fn(&str) -> Option<String>,
-    unset: BTreeSet<String>,
-}
+/// The remedy for a dollar sign that was not meant as a variable.
+const LITERAL: &str = "write $$ for a literal dollar sign";
 
-impl<'a> Variables<'a> {
-    pub(super) fn new(given: &'a dyn Fn(&str) -> Option<String>) -> Self {
-        Self { given, unset: BTreeSet::new() }
-    }
-
-    /// Returns a warning for each unset variable that was replaced with an empty string.
-    pub(super) fn warnings(self) -> Vec<String> {
-        let warning = |name: String| format!("the variable {name} is not set and is replaced with an empty string");
-        self.unset.into_iter().map(warning).collect()
-    }
-
-    /// Returns the value of a variable that has no default.
-    fn plain(&mut self, name: &str) -> String {
-        (self.given)(name).unwrap_or_else(|| {
-            self.unset.insert(name.to_owned());
-            String::new()
-        })
-    }
-}
+/// Looks up a variable.
+type Variables<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
 /// Substitutes the variables in all strings of a tree. `path` is the location of `value`, for errors.
-pub(super) fn values(value: &mut Value, path: &str, variables: &mut Variables<'_>) -> Result<(), ComposeError> {
+pub(super) fn values(value: &mut Value, path: &str, variables: &Variables<'_>) -> Result<(), ComposeError> {
     match value {
         Value::String(text) if text.contains('$') => {
             let replaced = replace(text, variables, 0);
@@ -69,14 +50,20 @@ pub(super) fn values(value: &mut Value, path: &str, variables: &mut Variables<'_
 }
 
 /// Substitutes the variables in a value of an `env_file`. Returns `None` if one is invalid or has no value.
-pub(super) fn if_all_set(text: &str, given: &dyn Fn(&str) -> Option<String>) -> Option<String> {
-    let mut variables = Variables::new(given);
-    let replaced = replace(text, &mut variables, 0).ok()?;
-    variables.unset.is_empty().then_some(replaced)
+pub(super) fn if_all_set(text: &str, variables: &Variables<'_>) -> Option<String> {
+    let mut replaced = replace(text, variables, 0).ok()?;
+    let mut found = Unresolved::default();
+    found.take_from_text(&mut replaced);
+    (!found.has_unset()).then(|| replaced + &found.marks())
+}
+
+/// Returns the value of a variable that has no default.
+fn plain(name: &str, variables: &Variables<'_>) -> String {
+    variables(name).unwrap_or_else(|| unresolved::unset(name))
 }
 
 /// Substitutes the variables in one string.
-fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<String, String> {
+fn replace(text: &str, variables: &Variables<'_>, depth: usize) -> Result<String, String> {
     if depth > DEPTH_MAX {
         return Err(format!("variables are nested more than {DEPTH_MAX} deep"));
     }
@@ -90,7 +77,7 @@ fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<St
             replaced.push('$');
             rest = tail;
         } else if let Some(tail) = rest.strip_prefix('{') {
-            let end = closing(tail).ok_or_else(|| format!("${{{tail} has no closing brace"))?;
+            let end = closing(tail).ok_or_else(|| format!("`${{` has no closing brace: add it, or {LITERAL}"))?;
             replaced.push_str(&braced(&tail[..end], variables, depth)?);
             rest = &tail[end + 1..];
         } else {
@@ -99,7 +86,7 @@ fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<St
                 replaced.push('$');
                 continue;
             }
-            replaced.push_str(&variables.plain(&rest[..end]));
+            replaced.push_str(&plain(&rest[..end], variables));
             rest = &rest[end..];
         }
         if replaced.len() > VALUE_BYTES_MAX {
@@ -111,14 +98,14 @@ fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<St
 }
 
 /// Evaluates the expression inside `${…}`.
-fn braced(inside: &str, variables: &mut Variables<'_>, depth: usize) -> Result<String, String> {
+fn braced(inside: &str, variables: &Variables<'_>, depth: usize) -> Result<String, String> {
     let (name, operation) = inside.split_at(name_end(inside));
     if name.is_empty() {
-        return Err(format!("${{{inside}}} has no variable name"));
+        return Err(format!("`${{…}}` has no variable name: add it, or {LITERAL}"));
     }
 
     let colon = operation.starts_with(':');
-    let value = (variables.given)(name);
+    let value = variables(name);
     // With a colon, an empty variable is treated as not set.
     let set = value.filter(|value| !(colon && value.is_empty()));
     let mut other = operation.trim_start_matches(':').chars();
@@ -126,8 +113,7 @@ fn braced(inside: &str, variables: &mut Variables<'_>, depth: usize) -> Result<S
     let other = other.as_str();
 
     match operator {
-        None if colon => Err(format!("${{{inside}}} has nothing after its colon")),
-        None => Ok(variables.plain(name)),
+        None if !colon => Ok(plain(name, variables)),
         Some('-') => match set {
             Some(value) => Ok(value),
             None => replace(other, variables, depth + 1),
@@ -137,12 +123,15 @@ fn braced(inside: &str, variables: &mut Variables<'_>, depth: usize) -> Result<S
         Some('?') => match set {
             Some(value) => Ok(value),
             None => {
-                let message = replace(other, variables, depth + 1)?;
+                let mut message = replace(other, variables, depth + 1)?;
+                Unresolved::default().take_from_text(&mut message);
                 let message = if message.is_empty() { "it has no value" } else { &message };
                 Err(format!("the variable {name} is required: {message}"))
             }
         },
-        Some(_) => Err(format!("${{{inside}}} has invalid syntax: use a form such as ${{NAME}} or ${{NAME:-default}}")),
+        Some(_) | None => {
+            Err(format!("`${{…}}` has invalid syntax: use ${{NAME}} or ${{NAME:-default}}, or {LITERAL}"))
+        }
     }
 }
 
@@ -181,16 +170,20 @@ mod tests {
     }
 
     fn replaced(text: &str) -> Result<String, String> {
-        replace(text, &mut Variables::new(&given), 0)
+        let mut replaced = replace(text, &given, 0)?;
+        Unresolved::default().take_from_text(&mut replaced);
+        Ok(replaced)
     }
 
     #[test]
-    fn each_unset_variable_warns_once() {
-        let mut variables = Variables::new(&given);
-        let mut file = serde_json::json!(["$NONE ${NONE} ${OTHER}", "$TAG $EMPTY ${X-1} ${X:-} ${X+1} $$X"]);
-        values(&mut file, "", &mut variables).unwrap();
-        let warnings = variables.warnings();
-        assert!(warnings.len() == 2 && warnings[0].contains("NONE") && warnings[1].contains("OTHER"), "{warnings:?}");
+    fn only_unset_variables_without_a_default_are_marked() {
+        let mut file =
+            serde_json::json!(["$NONE ${NONE} ${X:-$OTHER}", "$TAG $EMPTY ${X-1} ${X:-} ${X+$Y} ${TAG-$Y} $$X"]);
+        values(&mut file, "", &given).unwrap();
+
+        let mut found = Unresolved::default();
+        found.take(&mut file);
+        assert_eq!(found.errors(), [ComposeError::Unset(vec!["NONE".to_owned(), "OTHER".to_owned()])]);
     }
 
     #[test]
@@ -226,7 +219,7 @@ mod tests {
             ("${TAG/x}", "has invalid syntax"),
         ] {
             let error = replaced(text).unwrap_err();
-            assert!(error.contains(part), "{text}: {error}");
+            assert!(error.contains(part) && !error.contains("TAG"), "{text}: {error}");
         }
     }
 

@@ -3,9 +3,10 @@
 //! [`read`] returns a [`Stack`] of the same bodies that the Docker CLI would send, so a node validates a stack by the
 //! same rules whichever client deploys it. This crate does no I/O: it reads variables and files through callbacks.
 //!
-//! Every key is either supported, rejected with an error that names it, or reported in a warning. No key that affects
-//! a service is ignored silently. See `docs/guides/stacks.md`.
+//! Every key is either applied or rejected with an error that names it, unless it is known that ignoring it is
+//! harmless. See `docs/reference/compose-files.md`.
 
+mod aliases;
 mod build;
 pub mod capabilities;
 mod dependencies;
@@ -22,6 +23,7 @@ mod interpolate;
 mod load;
 mod merge;
 mod mounts;
+mod network_mode;
 mod networks;
 mod paths;
 pub mod ports;
@@ -30,13 +32,16 @@ pub mod security;
 mod service;
 mod tags;
 mod tree;
+mod unresolved;
 mod words;
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 
 use bollard::models::ServiceSpec;
+use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
 pub use build::{Build, BuildSecrets, Dockerfile};
@@ -48,6 +53,7 @@ pub use readings::DockerReadings;
 pub use tree::ComposeError;
 
 use tree::{Located, invalid};
+use unresolved::Unresolved;
 
 /// The label that names the stack of an object. The Docker CLI sets the same label.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
@@ -99,7 +105,7 @@ pub struct ReadContext<'a> {
     pub build: bool,
     /// The selected profiles. `*` selects all.
     pub profiles: &'a [String],
-    /// Looks up a variable for `${NAME}` or for an environment entry without a value.
+    /// Looks up a variable for `${NAME}` or for an environment entry without a value. See [`dotenv::FileVariables`].
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     /// Reads a file relative to the Compose file's directory, with a size limit in bytes.
     pub read: &'a dyn Fn(&Path, usize) -> io::Result<Vec<u8>>,
@@ -132,15 +138,60 @@ impl ReadContext<'_> {
 /// Merges Compose files, with later files overriding earlier files, and returns the objects that they declare.
 ///
 /// # Errors
-/// The error lists the invalid keys, each with its path in the file.
+/// The error lists the variables that the stack uses but that are not set, or else the invalid keys, each with its path
+/// in the file.
 pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, ComposeError> {
+    let (stack, unresolved) = read_with_gaps(texts, context);
+    // The other errors are often only the result of an empty value.
+    tree::combine(unresolved)?;
+    stack
+}
+
+/// Like [`read`], for a stack that is only shown. A variable that is not set is empty and causes a warning.
+///
+/// # Errors
+/// The error lists the invalid keys, after the variables that are not set.
+pub fn preview(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, ComposeError> {
+    match read_with_gaps(texts, context) {
+        (Ok(mut stack), unresolved) => {
+            stack.warnings.splice(..0, unresolved.iter().map(|error| format!("a deployment would fail: {error}")));
+            Ok(stack)
+        }
+        (Err(error), mut errors) => {
+            errors.push(error.clone());
+            Err(tree::combine(errors).err().unwrap_or(error))
+        }
+    }
+}
+
+/// Reads a stack with an empty string for each unset variable. Also returns the errors about such values.
+fn read_with_gaps(texts: &[String], context: &ReadContext<'_>) -> (Result<Stack, ComposeError>, Vec<ComposeError>) {
     let mut loader = load::Loader::new(context);
-    let file = loader.load(texts)?;
-    let mut docker_readings = loader.docker_readings;
-    let mut warnings = loader.warnings;
+    let file = loader.load(texts);
+    let unresolved = RefCell::new(loader.unresolved);
+
+    // Only the parts that are deployed look up variables from here on.
+    let variables = |name: &str| {
+        let mut value = (context.variables)(name)?;
+        unresolved.borrow_mut().take_from_text(&mut value);
+        Some(value)
+    };
+    let context = ReadContext { variables: &variables, ..*context };
+    let stack = file.and_then(|file| convert(&file, loader.docker_readings, &context, &unresolved));
+    (stack, unresolved.take().errors())
+}
+
+/// Converts the merged file.
+fn convert(
+    file: &Value,
+    mut docker_readings: DockerReadings,
+    context: &ReadContext<'_>,
+    unresolved: &RefCell<Unresolved>,
+) -> Result<Stack, ComposeError> {
+    let mut warnings = Vec::new();
     let mut harmless = BTreeSet::new();
 
-    let root = Located::root(&file);
+    let root = Located::root(file);
     let mut errors = Vec::new();
     let mut sections: BTreeMap<&str, Vec<(&str, Located<'_>)>> = BTreeMap::new();
     tree::each(&root, &mut errors, |key, at| match key {
@@ -154,8 +205,12 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
     });
 
     for (name, service) in file["services"].as_object().into_iter().flatten() {
-        if name.starts_with("x-") && service.get("image").or(service.get("build")).is_some() {
-            warnings.push(format!("service {name} is ignored: a name that starts with `x-` marks an extension"));
+        // Compose runs such a service, although its name suggests a template.
+        let has_image = service.get("image").or(service.get("build")).is_some();
+        if name.starts_with("x-") && has_image && context.selects(&Located::root(service))? {
+            let reason =
+                "`x-` marks an extension: rename the service, or move it out of `services` if it is a template";
+            errors.push(ComposeError::Value { path: format!("services.{name}"), reason: reason.to_owned() });
         }
     }
 
@@ -171,19 +226,19 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
     }
 
     // The file of an object that only skipped services use may be missing.
+    let selected: Vec<&Value> = entries.iter().map(|(_, at)| at.value()).collect();
     let mut objects = |kind: &str| {
         let mut declared = section(kind);
-        let all = file["services"].as_object().into_iter().flat_map(|services| services.values());
-        let by_any = files::names_in(all, kind);
-        let by_selected = files::names_in(entries.iter().map(|(_, at)| at.value()), kind);
-        declared.retain(|(name, _)| by_selected.contains(name) || !by_any.contains(name));
+        let left_out = files::only_in_skipped(&file["services"], &selected, kind);
+        declared.retain(|(name, _)| !left_out.contains(name));
         declared
     };
     let mut secrets = files::DataSection::read(DataKind::Secret, objects("secrets"), context, &mut errors);
     let mut configs = files::DataSection::read(DataKind::Config, objects("configs"), context, &mut errors);
-    let mut networks =
-        networks::Networks::read(section("networks"), context, &mut warnings, &mut harmless, &mut errors);
+    let mut networks = networks::Networks::read(section("networks"), context, &mut harmless, &mut errors);
     let volumes = mounts::Volumes::read(section("volumes"), context, &mut errors);
+
+    errors.extend(network_mode::check_bridge(&entries).err());
 
     let mut builds = BTreeMap::new();
     let mut scope = service::ServiceContext {
@@ -194,11 +249,12 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         secrets: &mut secrets,
         configs: &mut configs,
         docker_readings: &mut docker_readings,
+        unresolved,
         warnings: &mut warnings,
         harmless: &mut harmless,
     };
     let services = entries.iter().map(|(name, at)| service::read(name, at, &mut scope));
-    let services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
+    let mut services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
     if services.is_empty() && !skipped.is_empty() {
         return Err(invalid(&root, "has only services with `profiles`: select a profile with --profile"));
     }
@@ -206,9 +262,10 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         return Err(invalid(&root, "declares no services: expected a section `services`"));
     }
 
-    let dependencies = dependencies::read(&entries, &services, context, &mut warnings);
+    aliases::add_links(&entries, &mut services)?;
+    let dependencies = dependencies::read(&entries, &services, context, &mut warnings)?;
 
-    // Files and services can cause the same warning.
+    // Several services can cause the same warning.
     let mut seen = BTreeSet::new();
     warnings.retain(|warning| seen.insert(warning.clone()));
     if !harmless.is_empty() {

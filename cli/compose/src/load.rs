@@ -2,15 +2,16 @@
 //!
 //! Other files are read through [`ReadContext::read`], so they come from the same machine as the first file.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
+use super::dotenv::FileVariables;
 use super::merge::merge;
 use super::tree::{self, ComposeError, Located, invalid};
-use super::{DockerReadings, FILE_BYTES_MAX, ReadContext, dotenv, interpolate, paths, tags};
+use super::unresolved::Unresolved;
+use super::{DockerReadings, FILE_BYTES_MAX, ReadContext, interpolate, paths, tags};
 
 /// Maximum length of a chain of `include` and `extends`. This also ends every cycle.
 const DEPTH_MAX: usize = 16;
@@ -23,7 +24,7 @@ pub(super) struct Loader<'a, 'b> {
     context: &'a ReadContext<'b>,
     loaded_bytes: usize,
     pub(super) docker_readings: DockerReadings,
-    pub(super) warnings: Vec<String>,
+    pub(super) unresolved: Unresolved,
 }
 
 /// The surroundings of one file.
@@ -46,7 +47,7 @@ impl<'a> Scope<'a> {
 
 impl<'a, 'b> Loader<'a, 'b> {
     pub(super) fn new(context: &'a ReadContext<'b>) -> Self {
-        Self { context, loaded_bytes: 0, docker_readings: DockerReadings::default(), warnings: Vec::new() }
+        Self { context, loaded_bytes: 0, docker_readings: DockerReadings::default(), unresolved: Unresolved::default() }
     }
 
     /// Merges the files that the user has named.
@@ -55,20 +56,20 @@ impl<'a, 'b> Loader<'a, 'b> {
         let mut merged = Value::Object(Map::new());
         for text in texts {
             let file = self.parse(text, scope)?;
-            merge(&mut merged, self.resolve(file, scope)?, "", &mut self.warnings);
+            merge(&mut merged, self.resolve(file, scope)?, "");
         }
         tags::remove_marks(&mut merged);
+        self.unresolved.take_from_deployed(&mut merged, self.context);
         Ok(merged)
     }
 
     fn parse(&mut self, text: &str, scope: Scope<'_>) -> Result<Value, ComposeError> {
-        let mut file = tree::parse(text, &mut self.warnings)?;
+        let mut file = tree::parse(text)?;
         Located::root(&file).entries()?;
         self.docker_readings.add_numbers(&file, text, |service| self.context.scoped(service));
 
-        let mut variables = interpolate::Variables::new(scope.variables);
-        interpolate::values(&mut file, "", &mut variables)?;
-        self.warnings.extend(variables.warnings());
+        interpolate::values(&mut file, "", scope.variables)?;
+        self.unresolved.take_from_references(&mut file);
 
         tags::mark(text, &mut file);
         paths::fill_variables(&mut file, scope.variables);
@@ -85,13 +86,13 @@ impl<'a, 'b> Loader<'a, 'b> {
             for at in include.items()? {
                 let included = self.include(&at, scope)?;
                 check_conflicts(&merged, &included, &at)?;
-                merge(&mut merged, included, "", &mut self.warnings);
+                merge(&mut merged, included, "");
             }
         }
         if let Some(sections) = file.as_object_mut() {
             sections.remove("include");
         }
-        merge(&mut merged, file, "", &mut self.warnings);
+        merge(&mut merged, file, "");
 
         let mut extended = Vec::new();
         if let Some(services) = Located::root(&merged).get("services") {
@@ -129,13 +130,13 @@ impl<'a, 'b> Loader<'a, 'b> {
         }
 
         let defaults = self.read_variables(&env_files, at, outer)?;
-        let variables = |name: &str| (outer.variables)(name).or_else(|| defaults.get(name).cloned());
+        let variables = |name: &str| (outer.variables)(name).or_else(|| defaults.get(name));
         let scope = Scope { variables: &variables, ..outer.enter(&folder, at)? };
 
         let mut merged = Value::Object(Map::new());
         for path in &files {
             let file = self.read_file(path, at, scope)?;
-            merge(&mut merged, self.resolve(file, scope).map_err(|error| error.in_file(path))?, "", &mut self.warnings);
+            merge(&mut merged, self.resolve(file, scope).map_err(|error| error.in_file(path))?, "");
         }
         paths::finish_included(&mut merged, &folder, &variables);
         Ok(merged)
@@ -173,7 +174,7 @@ impl<'a, 'b> Loader<'a, 'b> {
             let base = services.get(&name).ok_or_else(missing)?;
             self.extend(services, &base, scope.enter(scope.folder, &extends)?)?
         };
-        merge(&mut service, own, "", &mut self.warnings);
+        merge(&mut service, own, "");
         Ok(service)
     }
 
@@ -182,16 +183,12 @@ impl<'a, 'b> Loader<'a, 'b> {
         files: &[PathBuf],
         at: &Located<'_>,
         outer: Scope<'_>,
-    ) -> Result<BTreeMap<String, String>, ComposeError> {
-        let mut variables: BTreeMap<String, String> = BTreeMap::new();
+    ) -> Result<FileVariables, ComposeError> {
+        let mut variables = FileVariables::default();
         for path in files {
             let text = self.read_text(path, at)?;
-            let entries = dotenv::parse_after(&text, outer.variables, &|name| variables.get(name).cloned());
             let bad_line = |line| invalid(at, format!("{}: line {line} is not NAME=VALUE", path.display()));
-            for entry in entries.map_err(bad_line)? {
-                self.warnings.extend(entry.warning.map(|warning| format!("{}: {warning}", path.display())));
-                variables.extend(entry.value.map(|value| (entry.name.to_owned(), value)));
-            }
+            variables.add(path, &text, outer.variables).map_err(bad_line)?;
         }
         Ok(variables)
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use shoal_api::paths::clean;
 
 use super::tree::Located;
-use super::{devices, mounts, ports, service, tags};
+use super::{devices, mounts, ports, service, tags, unresolved};
 
 /// The keys whose maps can also be written as lists of `NAME=value` or of names.
 const MAPS: [&str; 7] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on", "args"];
@@ -20,7 +20,7 @@ const LISTS: [&str; 4] = ["env_file", "dns", "dns_search", "tmpfs"];
 const COMMANDS: [&str; 3] = ["command", "entrypoint", "test"];
 
 /// Merges `over` into `under`. Both are values of `key`. A key without a value removes only a command.
-pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Vec<String>) {
+pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
     *under = match (long_form(under.take(), key), long_form(over, key)) {
         (Value::String(_) | Value::Array(_), Value::Null) if matches!(key, "command" | "entrypoint") => Value::Null,
         (lower, Value::Null) => lower,
@@ -37,10 +37,9 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Ve
                 if present.is_null() {
                     *present = value;
                 } else if value.is_null() && matches!(key, "environment" | "args") {
-                    // Compose would unset the variable, but `docker stack` keeps it.
-                    warnings.push(format!("the variable {name} is not set, so `{key}` keeps its earlier value"));
+                    mark_as_kept(present, &name, key);
                 } else {
-                    merge(present, value, &name, warnings);
+                    merge(present, value, &name);
                 }
             }
             Value::Object(lower)
@@ -70,9 +69,22 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str, warnings: &mut Ve
             lower.insert("context".to_owned(), context);
             Value::Object(lower)
         }
+        // An invalid value is kept, so that it is reported when the service is read.
+        (lower, _) if key == "extra_hosts" && service::hosts(&Located::root(&lower)).is_err() => lower,
         (lower, over) if key == "extra_hosts" => merge_hosts(&lower, &over).unwrap_or(over),
         (_, over) => over,
     };
+}
+
+/// Marks a value that a later file overrides with a variable that is not set. Compose would remove the value, and
+/// `docker stack` would keep it.
+fn mark_as_kept(earlier: &mut Value, name: &str, key: &str) {
+    let Ok(text) = Located::root(earlier).text() else { return };
+    let reason = format!(
+        "the variable {name} is not set, but it overrides an earlier value in `{key}`: set it, or write \
+         `{name}: !reset null` to remove that value"
+    );
+    *earlier = Value::String(text + &unresolved::ambiguous(&reason));
 }
 
 /// Merges a list and a map of hosts. The result is a list, because a name can have several addresses.
@@ -95,6 +107,7 @@ pub(super) fn long_form(value: Value, key: &str) -> Value {
 
 /// Returns the identities of a list item, such as its ports. Items that share an identity override each other.
 fn identities(key: &str, item: &Value) -> Vec<String> {
+    let item = &unresolved::unmarked(item);
     let at = Located::root(item);
     let place = |port: &EndpointPortConfig| {
         let number = port.published_port.or(port.target_port).unwrap_or_default();

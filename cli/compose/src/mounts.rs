@@ -11,6 +11,9 @@ use super::ReadContext;
 use super::external::Naming;
 use super::tree::{ComposeError, Located, invalid};
 
+/// The mount options for SELinux labels, which tasks never get, and for the file sharing of Docker Desktop.
+const HARMLESS_OPTIONS: [&str; 6] = ["z", "Z", "cached", "delegated", "consistent", "consistency"];
+
 /// A volume that the file declares.
 #[derive(Debug)]
 struct Volume {
@@ -55,12 +58,14 @@ impl Volumes {
         let mut ignored = Vec::new();
         let mount = if at.is_map() { long(at, &mut ignored)? } else { short(at, &mut ignored)? };
         for option in ignored {
-            if ["z", "Z", "cached", "delegated", "consistent", "consistency"].contains(&option.as_str()) {
-                harmless.insert(format!("the mount option `{option}`"));
-                continue;
+            // An unknown option may be a restriction, such as `noexec` or a misspelt `ro`.
+            if !HARMLESS_OPTIONS.contains(&option.as_str()) && propagation(&option).is_none() {
+                return Err(invalid(
+                    at,
+                    format!("the option {option:?} is not supported: remove it, or use ro or nocopy"),
+                ));
             }
-            let target = mount.target.as_deref().unwrap_or_default();
-            warnings.push(format!("mount {target}: the option `{option}` is ignored: it has no effect on services"));
+            harmless.insert(format!("the mount option `{option}`"));
         }
 
         if mount.typ == Some(MountType::BIND) {
@@ -187,7 +192,7 @@ pub(super) fn tmpfs(at: &Located<'_>) -> Result<Mount, ComposeError> {
     })
 }
 
-/// Reads the short syntax, `[SOURCE:]TARGET[:OPTIONS]`. Options without effect are added to `ignored`.
+/// Reads the short syntax, `[SOURCE:]TARGET[:OPTIONS]`. Options that are not applied are added to `ignored`.
 fn short(at: &Located<'_>, ignored: &mut Vec<String>) -> Result<Mount, ComposeError> {
     let text = at.text()?;
     let parts: Vec<&str> = text.split(':').collect();

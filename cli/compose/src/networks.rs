@@ -10,7 +10,7 @@ use super::tree::{ComposeError, Located, invalid};
 use super::{ReadContext, ignored};
 
 /// The network for services that do not list any network.
-const DEFAULT: &str = "default";
+pub(super) const DEFAULT: &str = "default";
 
 /// A network that services of the stack use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,6 @@ impl Networks {
     pub(super) fn read(
         section: Vec<(&str, Located<'_>)>,
         context: &ReadContext<'_>,
-        warnings: &mut Vec<String>,
         harmless: &mut BTreeSet<String>,
         errors: &mut Vec<ComposeError>,
     ) -> Self {
@@ -56,7 +55,7 @@ impl Networks {
 
         let mut declared = BTreeMap::from([(DEFAULT.to_owned(), plain(DEFAULT))]);
         for (name, at) in section {
-            let network = match network(name, plain(name), &at, context, warnings, harmless) {
+            let network = match network(name, plain(name), &at, context, harmless) {
                 Ok(network) => network,
                 Err(error) => {
                     errors.push(error);
@@ -73,14 +72,14 @@ impl Networks {
         &mut self,
         service: &str,
         at: Option<&Located<'_>>,
-        warnings: &mut Vec<String>,
+        harmless: &mut BTreeSet<String>,
     ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
         let mut attachments = Vec::new();
         match at {
             None => attachments.push(self.attachment(DEFAULT, service, Vec::new(), None)?),
             Some(at) if at.is_map() => {
                 for (name, at) in at.entries()? {
-                    let aliases = aliases(&format!("service {service} on network {name}"), &at, warnings)?;
+                    let aliases = aliases(&at, harmless)?;
                     attachments.push(self.attachment(name, service, aliases, Some(&at))?);
                 }
             }
@@ -109,10 +108,9 @@ impl Networks {
         };
 
         self.used.insert(name.to_owned());
-        // The host network has no service discovery.
         if network.external && network.name == host_network::NAME {
             let aliases = (!aliases.is_empty()).then_some(aliases);
-            return Ok(NetworkAttachmentConfig { target: Some(network.name.clone()), aliases, driver_opts: None });
+            return Ok(NetworkAttachmentConfig { aliases, ..host_attachment() });
         }
 
         let own = [service.to_owned()];
@@ -129,6 +127,11 @@ impl Networks {
         let Self { declared, used } = self;
         declared.into_iter().filter(|(name, _)| used.contains(name)).map(|(_, network)| network).collect()
     }
+}
+
+/// Returns the attachment to the host network, which has no service discovery and therefore no aliases.
+pub(super) fn host_attachment() -> NetworkAttachmentConfig {
+    NetworkAttachmentConfig { target: Some(host_network::NAME.to_owned()), aliases: None, driver_opts: None }
 }
 
 /// Combines the attachments to the same network, and removes repeated aliases, as a node does.
@@ -151,14 +154,14 @@ pub fn merge_duplicates(attachments: Vec<NetworkAttachmentConfig>) -> Vec<Networ
     merged
 }
 
-fn aliases(what: &str, at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<String>, ComposeError> {
+fn aliases(at: &Located<'_>, harmless: &mut BTreeSet<String>) -> Result<Vec<String>, ComposeError> {
     let mut aliases = Vec::new();
     for (key, at) in at.entries()? {
         match key {
             "aliases" => aliases = at.texts()?,
             // These keys order a container's interfaces, but a container has only one interface.
             "priority" | "gw_priority" => {}
-            _ => ignored::key(what, key, &at, warnings)?,
+            _ => ignored::key(key, &at, harmless)?,
         }
     }
     Ok(aliases)
@@ -182,7 +185,6 @@ fn network(
     mut network: Network,
     at: &Located<'_>,
     context: &ReadContext<'_>,
-    warnings: &mut Vec<String>,
     harmless: &mut BTreeSet<String>,
 ) -> Result<Network, ComposeError> {
     let mut naming = Naming::default();
@@ -200,15 +202,12 @@ fn network(
             "labels" => network.labels = context.labelled(at.labels()?),
             "ipam" => network.subnets = subnets(&at)?,
             "driver_opts" => {
-                // Traffic between nodes is always encrypted.
-                for (option, _) in at.entries()? {
-                    if option != "encrypted" {
-                        warnings.push(format!("network {name}: the option `{option}` is ignored"));
-                    }
+                for (option, at) in at.entries()? {
+                    ignored::network_option(option, &at, harmless)?;
                 }
             }
             _ if naming.read_key(key, &at)? => {}
-            _ => ignored::key(&format!("network {name}"), key, &at, warnings)?,
+            _ => ignored::key(key, &at, harmless)?,
         }
     }
 

@@ -5,15 +5,19 @@ use std::path::{Component, Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::merge::long_form;
+use super::unresolved::Unresolved;
 
 /// Makes the relative paths in a file start at `folder`, which is absolute or starts with a dot.
 pub(super) fn rebase(file: &mut Value, folder: &Path) {
     let rebase = |path: Option<&mut Value>| {
-        if let Some(Value::String(path)) = path
-            && !path.starts_with('~')
-        {
+        let Some(Value::String(path)) = path else { return };
+        // A mark must neither make a path look relative nor be removed by `..`.
+        let mut found = Unresolved::default();
+        found.take_from_text(path);
+        if !path.starts_with('~') {
             *path = normalize(&folder.join(&*path)).display().to_string();
         }
+        path.push_str(&found.marks());
     };
     let rebase_key =
         |value: &mut Value, key: &str| rebase(if value.is_object() { value.get_mut(key) } else { Some(value) });

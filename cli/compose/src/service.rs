@@ -1,5 +1,6 @@
 //! Converts one service of a Compose file to a service spec of the Docker API.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{
@@ -15,10 +16,19 @@ use super::deploy::{self, Deploy};
 use super::environment::{env_files, environment};
 use super::files::DataSection;
 use super::mounts::{self, Volumes};
-use super::networks::Networks;
+use super::network_mode::{self, NetworkMode};
+use super::networks::{Networks, host_attachment};
 use super::tree::{self, ComposeError, Located, invalid};
-use super::{DockerReadings, IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, capabilities, devices, health, ignored, ports};
+use super::unresolved::Unresolved;
+use super::{
+    DockerReadings, IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, aliases, capabilities, devices, health, ignored, ports,
+};
 use crate::security::{set_apparmor, set_seccomp};
+
+/// The container label that gives tasks all privileges.
+const PRIVILEGED: &str = "shoal.privileged";
+/// The container label that selects the PID namespace.
+const PID: &str = "shoal.pid";
 
 /// The top-level objects that a service can refer to.
 pub(super) struct ServiceContext<'a, 'b> {
@@ -29,6 +39,7 @@ pub(super) struct ServiceContext<'a, 'b> {
     pub(super) secrets: &'a mut DataSection,
     pub(super) configs: &'a mut DataSection,
     pub(super) docker_readings: &'a mut DockerReadings,
+    pub(super) unresolved: &'a RefCell<Unresolved>,
     pub(super) warnings: &'a mut Vec<String>,
     /// The ignored settings that change nothing for their services.
     pub(super) harmless: &'a mut BTreeSet<String>,
@@ -56,7 +67,7 @@ pub(super) fn read(
     scope: &mut ServiceContext<'_, '_>,
 ) -> Result<ServiceSpec, ComposeError> {
     let mut draft = Draft::default();
-    let mut networks = None;
+    let mut container_name = String::new();
     let mut build = None;
     let mut device_requests = Vec::new();
     let mut has_nvidia_runtime = false;
@@ -66,15 +77,17 @@ pub(super) fn read(
     tree::each(at, &mut errors, |key, at| {
         match key {
             "build" if scope.context.build => build = (!at.is_null()).then_some(at),
-            "command" => draft.container.args = words(name, key, &at, scope.warnings)?,
-            "entrypoint" => draft.container.command = words(name, key, &at, scope.warnings)?,
+            "build" => {
+                scope.warnings.push(format!("service {name}: `build` is ignored: pass --build to build the image"))
+            }
+            "container_name" if at.is_null() => {}
+            "container_name" => container_name = at.text()?,
             "deploy" => draft.deploy = deploy::read(&at)?,
             "gpus" => device_requests = devices::gpus(&at)?,
             "runtime" if at.text().is_ok_and(|runtime| runtime == NVIDIA) => has_nvidia_runtime = true,
             "cpus" | "mem_limit" | "mem_reservation" | "pids_limit" => resources.push((key, at)),
-            // Profiles have been applied, and dependencies are read when all services are known.
-            "depends_on" | "profiles" => {}
-            "networks" => networks = (!at.is_empty()).then_some(at),
+            // Profiles have been applied, networks are read below, and the rest needs all services.
+            "profiles" | "networks" | "network_mode" | "depends_on" | "links" => {}
             "secrets" => draft.container.secrets = Some(scope.secrets.secrets(&at)?),
             "configs" => draft.container.configs = Some(scope.configs.configs(&at)?),
             "volumes" => {
@@ -83,23 +96,20 @@ pub(super) fn read(
                 draft.container.mounts.get_or_insert_default().extend(mounts::last_per_target(mounts, scope.warnings));
             }
             "shm_size" if covers_shared_memory => {
-                scope.warnings.push(format!("service {name}: `shm_size` is ignored: `volumes` mounts /dev/shm"));
+                scope.harmless.insert("`shm_size` with a mount at /dev/shm".to_owned());
             }
-            "security_opt" => security(name, &at, &mut draft.container, scope)?,
+            "security_opt" => security(&at, &mut draft.container, scope)?,
             "env_file" => draft.env_files = env_files(name, &at, scope)?,
             "ports" => {
                 draft.endpoint.ports = Some(ports::read_all(&at, scope.warnings)?).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
-            _ if ignored::is_harmless(key, &at) => {
-                scope.harmless.insert(format!("`{key}`"));
-            }
-            _ => ignored::key(&format!("service {name}"), key, &at, scope.warnings)?,
+            _ => ignored::key(key, &at, scope.harmless)?,
         }
         Ok(())
     });
 
-    clear_entrypoint(name, &mut draft.container, scope.warnings);
+    errors.extend(clear_entrypoint(&mut draft.container, at).err());
     for (key, at) in resources {
         errors.extend(draft.deploy.add_resource(key, &at).err());
     }
@@ -111,7 +121,7 @@ pub(super) fn read(
 
     let has_image = draft.container.image.is_some();
     device_requests.append(&mut draft.deploy.devices);
-    let mut spec = draft.finish(scope.context);
+    let mut spec = draft.finish(scope.context, scope.unresolved);
     spec.name = Some(scope.context.scoped(name));
     let task = spec.task_template.get_or_insert_default();
     if has_nvidia_runtime && device_requests.is_empty() {
@@ -125,10 +135,8 @@ pub(super) fn read(
         errors.extend(devices::add(task, request).err().map(|reason| invalid(at, reason)));
     }
 
-    match scope.networks.attach(name, networks.as_ref(), scope.warnings) {
-        Ok(attachments) => spec.task_template.get_or_insert_default().networks = Some(attachments),
-        Err(error) => errors.push(error),
-    }
+    errors.extend(attach(name, at, &mut spec, scope).err());
+    aliases::add_container_name(&mut spec, &container_name);
 
     if !has_image {
         errors.push(invalid(at, "has no image: set `image`, or set `build` and pass --build"));
@@ -137,6 +145,27 @@ pub(super) fn read(
     }
     tree::combine(errors)?;
     Ok(spec)
+}
+
+/// Attaches a service to the networks that its `networks` or `network_mode` selects.
+fn attach(
+    name: &str,
+    at: &Located<'_>,
+    spec: &mut ServiceSpec,
+    scope: &mut ServiceContext<'_, '_>,
+) -> Result<(), ComposeError> {
+    let attachments = match NetworkMode::of(at)? {
+        NetworkMode::Host => {
+            network_mode::use_host_ports(spec, at)?;
+            vec![host_attachment()]
+        }
+        NetworkMode::Networks | NetworkMode::Bridge => {
+            let networks = at.get("networks").filter(|at| !at.is_empty());
+            scope.networks.attach(name, networks.as_ref(), scope.harmless)?
+        }
+    };
+    spec.task_template.get_or_insert_default().networks = Some(attachments);
+    Ok(())
 }
 
 impl Draft {
@@ -148,6 +177,9 @@ impl Draft {
             "hostname" => container.hostname = Some(at.text()?),
             "labels" => container.labels.get_or_insert_default().extend(at.labels()?),
             "userns_mode" => label(container, USERNS, at.text()?),
+            "privileged" if at.is_null() || !at.boolean()? => {}
+            "privileged" => label(container, PRIVILEGED, "on".to_owned()),
+            "pid" if at.text().is_ok_and(|mode| mode == "host") => label(container, PID, "host".to_owned()),
             "devices" => {
                 let mappings = tree::collect_all(at.items_or_one()?.iter().map(devices::mapping))?;
                 label(container, DEVICES, mappings.join(","));
@@ -182,6 +214,8 @@ impl Draft {
     fn process_key(&mut self, key: &str, at: &Located<'_>) -> Result<bool, ComposeError> {
         let container = &mut self.container;
         match key {
+            "command" => container.args = words(at)?,
+            "entrypoint" => container.command = words(at)?,
             "environment" => self.env = at.pairs()?,
             "user" => container.user = Some(at.text()?),
             "working_dir" => container.dir = Some(at.text()?),
@@ -197,9 +231,14 @@ impl Draft {
     }
 
     /// Returns the spec, without its name and networks.
-    fn finish(self, context: &ReadContext<'_>) -> ServiceSpec {
+    fn finish(self, context: &ReadContext<'_>, unresolved: &RefCell<Unresolved>) -> ServiceSpec {
         let Self { mut container, deploy, mut endpoint, log, env_files, env, scale, restart } = self;
-        container.env = Some(environment(env_files, env, context.variables));
+        let mut env = environment(env_files, env, context.variables);
+        for entry in &mut env {
+            unresolved.borrow_mut().take_from_text(entry);
+        }
+        container.env = Some(env);
+
         let (add, drop) =
             capabilities::effective(container.capability_add.as_deref(), container.capability_drop.as_deref());
         container.capability_add = Some(add).filter(|names| !names.is_empty());
@@ -244,12 +283,7 @@ fn label(container: &mut TaskSpecContainerSpec, name: &str, value: String) {
 }
 
 /// Reads a command. A list is used as it is, and a string is split into words.
-fn words(
-    name: &str,
-    key: &str,
-    at: &Located<'_>,
-    warnings: &mut Vec<String>,
-) -> Result<Option<Vec<String>>, ComposeError> {
+fn words(at: &Located<'_>) -> Result<Option<Vec<String>>, ComposeError> {
     if at.is_null() {
         return Ok(None);
     }
@@ -260,25 +294,23 @@ fn words(
     let split = super::words::split(&at.text()?).ok_or_else(|| invalid(at, "has no closing quote"))?;
     if split.has_comment {
         // Compose keeps these words, but `docker stack` drops them. They may be a password, so do not show them.
-        warnings.push(format!("service {name}: `{key}` is cut off at a word that starts with #: quote it to keep it"));
-    }
-    if split.has_control_escape {
-        warnings.push(format!(
-            "service {name}: `{key}` loses the backslash of \\n or \\t: write it as a list to keep the backslash"
+        return Err(invalid(
+            at,
+            "has a word that starts with #: put the word in quotes, or remove it if it is a comment",
         ));
     }
     Ok(Some(split.words))
 }
 
 /// Applies an empty `entrypoint`. In a spec, an empty list selects the image's entrypoint, and `[""]` removes it.
-fn clear_entrypoint(name: &str, container: &mut TaskSpecContainerSpec, warnings: &mut Vec<String>) {
-    let Some(entrypoint) = container.command.as_mut().filter(|words| words.is_empty()) else { return };
+fn clear_entrypoint(container: &mut TaskSpecContainerSpec, service: &Located<'_>) -> Result<(), ComposeError> {
+    let Some(entrypoint) = container.command.as_mut().filter(|words| words.is_empty()) else { return Ok(()) };
     if container.args.as_ref().is_none_or(Vec::is_empty) {
-        // `[""]` also discards the image's command, so nothing would be left to run.
-        warnings.push(format!("service {name}: the empty `entrypoint` is ignored: set `command` too"));
-    } else {
-        entrypoint.push(String::new());
+        return Err(invalid(service, "an empty `entrypoint` also removes the image's command: set `command` too"));
     }
+
+    entrypoint.push(String::new());
+    Ok(())
 }
 
 /// Reads `extra_hosts` as pairs of a name and an address.
@@ -324,7 +356,6 @@ fn ulimits(at: &Located<'_>) -> Result<Vec<ResourcesUlimits>, ComposeError> {
 }
 
 fn security(
-    name: &str,
     at: &Located<'_>,
     container: &mut TaskSpecContainerSpec,
     scope: &mut ServiceContext<'_, '_>,
@@ -339,11 +370,9 @@ fn security(
                 set_seccomp(container, filter, scope.context.read).map_err(|reason| invalid(&at, reason))?
             }
             // Tasks get no AppArmor profile by default, and never get SELinux labels.
-            ("apparmor", "unconfined") | ("label", _) => {
-                let warning =
-                    format!("service {name}: `security_opt: {option}` is ignored: no such profile is applied");
-                scope.warnings.push(warning);
-            }
+            ("apparmor", "unconfined") => {}
+            ("label", label) if lifts_selinux_confinement(label) => {}
+            ("label", _) => return Err(invalid(&at, "is not supported: tasks get no SELinux labels, so remove it")),
             ("apparmor", profile) => set_apparmor(container, profile),
             _ => {
                 return Err(invalid(&at, "is not supported: remove it, or use seccomp, apparmor or no-new-privileges"));
@@ -356,6 +385,10 @@ fn security(
         label(container, NEW_PRIVILEGES, true.to_string());
     }
     Ok(())
+}
+
+fn lifts_selinux_confinement(label: &str) -> bool {
+    matches!(label, "disable" | "type:spc_t" | "type:container_runtime_t" | "type:unconfined_t")
 }
 
 fn log(at: &Located<'_>) -> Result<TaskSpecLogDriver, ComposeError> {

@@ -8,7 +8,9 @@ use bollard::models::{EndpointPortConfigProtocolEnum as Protocol, MountType, Ser
 
 use super::*;
 
+mod restrictions;
 mod single_machine;
+mod variables;
 
 const VOTING_APP: &str = r#"
 version: "3.8"
@@ -347,41 +349,24 @@ fn bind_sources_are_relative_to_the_file() {
 }
 
 #[test]
-fn each_ignored_key_produces_a_warning() {
+fn harmless_keys_share_one_warning() {
     let text = r#"
 services:
   web:
-    image: a${TYPO}
-    privileged: true
-    network_mode: host
-    container_name: web1
+    image: a
     expose: [80]
-    security_opt: [apparmor:unconfined]
+    platform: linux/amd64
     shm_size: 256m
     volumes: [{ type: bind, source: /srv, target: /srv, bind: { create_host_path: true } }]
-    networks: { front: { ipv4_address: 10.1.1.5 } }
+    networks: [front]
 networks:
   front: { driver: bridge, ipam: { config: [{ subnet: 10.1.1.0/24 }] }, driver_opts: { encrypted: "", mtu: 1400 } }
 "#;
 
     let stack = stack(text).unwrap();
-    for (what, key) in [
-        ("service web", "`privileged`"),
-        ("service web", "`network_mode`"),
-        ("service web", "`container_name`"),
-        ("service web", "`security_opt: apparmor:unconfined`"),
-        ("service web on network front", "`ipv4_address`"),
-        ("bind mount /srv", "`create_host_path`"),
-        ("network front", "the option `mtu`"),
-    ] {
-        let prefix = format!("{what}: {key} is ignored");
-        let matching = stack.warnings.iter().filter(|warning| warning.starts_with(&prefix));
-        assert_eq!(matching.count(), 1, "{key}: {:#?}", stack.warnings);
-    }
-
-    assert!(stack.warnings[0].starts_with("the variable TYPO is not set"), "{:#?}", stack.warnings);
-    assert_eq!(stack.warnings.len(), 9, "{:#?}", stack.warnings);
-    assert!(stack.warnings[8].ends_with("ignored: `driver: bridge`, `expose`"), "{:#?}", stack.warnings);
+    let [bind, harmless] = &stack.warnings[..] else { panic!("{:#?}", stack.warnings) };
+    assert!(bind.starts_with("bind mount /srv: `create_host_path` is ignored"), "{bind}");
+    assert!(harmless.ends_with("`driver: bridge`, `expose`, `platform`, the network option `mtu`"), "{harmless}");
     let mounts = container(&service(&stack, "shop_web")).mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(256 << 20));
 }

@@ -31,6 +31,16 @@ pub enum ComposeError {
         path: String,
         reason: String,
     },
+    /// The stack uses these variables, which are not set and have no default.
+    #[error(
+        "these variables are not set and have no default: {}. Set them in the environment or in .env. For an empty \
+         value, write `NAME=` in .env or `${{NAME:-}}` in the Compose file. For a literal dollar sign, write `$$`",
+        .0.join(", ")
+    )]
+    Unset(Vec<String>),
+    /// The stack uses a value that has several possible readings.
+    #[error("{0}")]
+    Ambiguous(String),
     #[error("{} errors:{}", .0.len(), .0.iter().map(|error| format!("\n  {error}")).collect::<String>())]
     Several(Vec<ComposeError>),
     /// The error is in a file that `include` or `extends` has loaded.
@@ -99,8 +109,8 @@ pub(super) fn invalid(at: &Located<'_>, reason: impl Into<String>) -> ComposeErr
 }
 
 /// Parses YAML 1.2 with anchors, aliases and merge keys. Numbers with a leading zero stay strings, which file modes
-/// need. As in Docker, only the first document is used.
-pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, ComposeError> {
+/// need.
+pub(super) fn parse(text: &str) -> Result<Value, ComposeError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(ComposeError::Yaml(format!("it has {} bytes, but the limit is {FILE_BYTES_MAX}", text.len())));
     }
@@ -116,17 +126,20 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
         };
         serde_saphyr::from_multiple_with_options::<Value>(text, options).map_err(|error| error.to_string())
     };
-    let documents = read(DuplicateKeyPolicy::Error).or_else(|error| {
-        let details = error.lines().next().unwrap_or_default();
-        warnings.push(format!("a key is defined twice, so its last value is used: {details}"));
-        read(DuplicateKeyPolicy::LastWins)
-    });
-    let documents = documents.map_err(|error| ComposeError::Yaml(shoal_api::text::with_cause(text, &error)))?;
+    let documents = read(DuplicateKeyPolicy::Error).map_err(|error| match read(DuplicateKeyPolicy::LastWins) {
+        Ok(_) => {
+            // The other lines quote the file, whose values may be secrets.
+            let details = error.lines().next().unwrap_or_default();
+            ComposeError::Yaml(format!("a key is defined twice, so one value would be lost: merge them ({details})"))
+        }
+        Err(error) => ComposeError::Yaml(shoal_api::text::with_cause(text, &error)),
+    })?;
 
     let mut documents = documents.into_iter().filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
     if documents.next().is_some() {
-        warnings.push("everything after `---` is ignored: pass each document as a separate file with -c".to_owned());
+        let reason = "has several documents: split it at `---`, and pass each file with -c";
+        return Err(invalid(&Located::root(&first), reason));
     }
     Ok(first)
 }

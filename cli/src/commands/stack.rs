@@ -19,6 +19,7 @@ mod ports;
 mod query;
 mod rollback;
 mod rollout;
+mod shortfalls;
 mod sources;
 mod step;
 mod variables;
@@ -66,7 +67,8 @@ pub enum StackCommand {
 pub enum StackClientCommand {
     /// Deploy or update a stack, and wait until its services are running.
     ///
-    /// Services are deployed in the order of their depends_on keys. With --detach, all services are deployed at once.
+    /// Services are deployed in the order of their depends_on keys. With --detach, all services are deployed at once,
+    /// which is an error if one must wait until another is healthy or has completed.
     #[command(visible_alias = "up", after_help = examples::STACK_DEPLOY)]
     Deploy(DeployArgs),
     /// Undo the last deployment of a stack, and wait until its services are running.
@@ -229,11 +231,11 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
 
     let options = PlanOptions { prune: args.prune };
     let mut steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
-    for (image, resolved) in &existing.images {
-        if let Err(why) = resolved {
-            output.warning(format!("cannot resolve the image {image}: {why}"));
-        }
+    shortfalls::check_images(&existing.images)?;
+    if args.wait.detach {
+        shortfalls::check_detached(&stack.dependencies, &steps)?;
     }
+
     for step in &steps {
         output.line(&step.line())?;
     }
@@ -245,7 +247,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     }
 
     if args.wait.detach && plan::is_ordered(&stack, &steps) {
-        output.warning("--detach ignores `depends_on`: all services are deployed at once, even if a dependency fails");
+        output.warning("--detach ignores the order of `depends_on`: all services are deployed at once");
     }
     if args.dry_run {
         let nodes = client.nodes(&Default::default()).await?;

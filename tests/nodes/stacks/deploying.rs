@@ -97,3 +97,54 @@ pub(crate) fn stack_errors_are_reported_together(hosts: &mut Hosts) -> Result<()
     ensure!(!first.ok("network ls")?.contains("wrong"), "something was deployed");
     Ok(())
 }
+
+/// Uses the keys of a file for Docker Compose. `agent` runs on the node whose network namespace the test knows.
+const PROJECT: &str = r#"
+x-box: &box { image: "box:1", stop_signal: SIGKILL }
+services:
+  store:
+    <<: *box
+    container_name: project-store
+    command: [sh, -c, "echo ${PROJECT_WORD} >/data/word; exec busybox httpd -f -h /data"]
+    tmpfs: /data
+  client:
+    <<: *box
+    command: sleep 10000
+    links: ["store:legacy"]
+  agent:
+    <<: *box
+    command: sleep 10000
+    network_mode: host
+    ports: ["18471:18471"]
+    deploy: { placement: { constraints: [node.hostname==node1] } }
+"#;
+
+pub(crate) fn compose_keys_apply_or_fail(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let folder = first.node.directory.join("project");
+    fs::create_dir(&folder)?;
+    fs::write(folder.join("app.yml"), PROJECT)?;
+    fs::write(folder.join("vpn.yml"), "services: { client: { network_mode: 'service:store' } }")?;
+    let deploy = "shoal stack deploy -c project/app.yml project";
+
+    let unset = "not set and have no default: PROJECT_WORD";
+    wait_for_output(first, deploy, &[unset, "status 1"])?;
+    wait_for_output(first, &format!("{deploy} --dry-run"), &[unset, "status 1"])?;
+    wait_for_output(first, "shoal stack config -c project/app.yml", &[unset, "status 0"])?;
+
+    fs::write(folder.join(".env"), "PROJECT_WORD=swordfish")?;
+    wait_for_output(first, &format!("{deploy} -c project/vpn.yml"), &["client.network_mode", "status 1"])?;
+    ensure!(!first.ok("network ls")?.contains("project_default"), "something was deployed");
+
+    shell(first, deploy)?;
+    for name in ["project-store", "legacy"] {
+        let fetch = format!("shoal exec project_client curl -s -m 2 http://{name}/word");
+        wait_for_output(first, &fetch, &["swordfish"])?;
+    }
+    let namespace = shell(first, "readlink /proc/self/ns/net")?;
+    wait_for_output(first, "shoal exec project_agent busybox readlink /proc/self/ns/net", &[namespace.trim()])?;
+
+    let again = shell(first, &format!("{deploy} --dry-run"))?;
+    ensure!(again.contains("0 to create, 0 to update"), "{again}");
+    first.ok("stack rm project").map(drop)
+}

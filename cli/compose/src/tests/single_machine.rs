@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// Reads the first file, which can refer to the others.
-fn project(files: &[(&str, &str)]) -> Result<Stack, ComposeError> {
+pub(super) fn project(files: &[(&str, &str)]) -> Result<Stack, ComposeError> {
     let read_file = |path: &Path, _| {
         let path = shoal_api::paths::clean(&format!("/{}", path.display()));
         let found = files.iter().find(|(name, _)| *name == &path[1..]);
@@ -14,7 +14,7 @@ fn project(files: &[(&str, &str)]) -> Result<Stack, ComposeError> {
     read(&[files[0].1.to_owned()], &ReadContext { build: true, ..context(&read_file) })
 }
 
-fn with_keys(keys: &str) -> Value {
+pub(super) fn with_keys(keys: &str) -> Value {
     json!(stack(&format!("services: {{ web: {{ image: a, {keys} }} }}")).unwrap().services[0])
 }
 
@@ -100,7 +100,7 @@ fn included_file_has_its_own_directory_and_variables() {
     let included = "services: { db: { image: '$NAME:$TAG', build: {}, environment: [NAME], user: a, secrets: [key] } }\n\
                     secrets: { key: { file: key.txt } }";
     let stack = project(&[
-        ("", "include: [db/compose.yml]\nservices: { db: { user: b }, web: { image: 'w$NAME' } }"),
+        ("", "include: [db/compose.yml]\nservices: { db: { user: b }, web: { image: 'w${NAME:-}' } }"),
         ("db/compose.yml", included),
         ("db/.env", "NAME=pg\nTAG=unused"),
         ("db/key.txt", "hunter2"),
@@ -178,12 +178,11 @@ fn overridden(base: &str, over: &str) -> Stack {
 #[test]
 fn name_without_a_value_overrides_if_it_is_set() {
     let stack = overridden(
-        "environment: [TAG=dev, UNSET=dev], build: { context: app, args: [TAG=dev] }",
-        "environment: [TAG, UNSET], build: { args: { TAG: null } }",
+        "environment: [TAG=dev], build: { context: app, args: [TAG=dev] }",
+        "environment: [TAG], build: { args: { TAG: null } }",
     );
-    assert_eq!(container(&stack.services[0]).env.unwrap(), ["TAG=v2", "UNSET=dev"]);
+    assert_eq!(container(&stack.services[0]).env.unwrap(), ["TAG=v2"]);
     assert_eq!(stack.builds["a"].args["TAG"], "v2");
-    assert_eq!(stack.warnings, ["the variable UNSET is not set, so `environment` keeps its earlier value"]);
 }
 
 #[test]
@@ -224,21 +223,10 @@ fn tags_apply_through_aliases_and_merge_keys() {
 }
 
 #[test]
-fn comment_in_a_command_warns() {
-    let warnings = overridden("command: 'serve --password #k9x --safe'", "").warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("`command` is cut off"), "{warnings:?}");
-    assert!(overridden(r##"command: 'serve a#b "#k9x"'"##, "").warnings.is_empty());
-}
-
-#[test]
 fn empty_entrypoint_removes_the_entrypoint_of_the_image() {
     for keys in ["entrypoint: [], command: [a]", "entrypoint: '', command: a"] {
         assert_eq!(with_keys(keys)["TaskTemplate"]["ContainerSpec"]["Command"], json!([""]), "{keys}");
     }
-
-    let stack = overridden("entrypoint: []", "");
-    assert!(container(&stack.services[0]).command.unwrap().is_empty());
-    assert!(stack.warnings[0].contains("set `command` too"), "{:?}", stack.warnings);
 }
 
 #[test]
@@ -318,12 +306,6 @@ fn empty_profile_is_the_default() {
 }
 
 #[test]
-fn service_named_like_an_extension_warns() {
-    let warnings = stack("services: { a: { image: i }, x-ui: { image: i }, x-keys: { user: u } }").unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].starts_with("service x-ui is ignored"), "{warnings:?}");
-}
-
-#[test]
 fn mount_replaces_shm_size() {
     for mount in ["volumes: ['/dev/shm:/dev/shm']", "volumes: [{ type: tmpfs, target: /dev/shm }]"] {
         assert_eq!(with_keys(&format!("shm_size: 1g, {mount}")), with_keys(mount));
@@ -338,8 +320,7 @@ fn published_port_zero_is_chosen_by_the_cluster() {
 }
 
 #[test]
-fn lost_backslash_in_a_command_warns() {
-    let warnings = overridden(r#"command: 'printf "a\n"'"#, "").warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("loses the backslash"), "{warnings:?}");
-    assert!(overridden(r"command: 'printf ''a\n'' b\\n'", "").warnings.is_empty());
+fn command_keeps_escapes_and_quoted_hashes() {
+    let service = with_keys(r##"command: 'printf "a\n" ''b\n'' c\\n d#e "#f"'"##);
+    assert_eq!(service["TaskTemplate"]["ContainerSpec"]["Args"], json!(["printf", "a\n", "b\\n", "c\\n", "d#e", "#f"]));
 }

@@ -13,11 +13,10 @@ use shoal_api::cron;
 use shoal_api::labels::{Place, without_effect};
 use shoal_api::timestamp::now_ms;
 use shoal_client::Client;
-use shoal_compose::{Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
+use shoal_compose::{ComposeError, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 use super::name::StackName;
-use super::sources::SourceArgs;
-use super::variables::Variables;
+use super::sources::{SourceArgs, Sources};
 use crate::commands::input;
 use crate::commands::output::Output;
 
@@ -34,7 +33,7 @@ pub struct ConfigArgs {
 }
 
 pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
-    let stack = read(&args.sources, args.stack.as_str(), args.build)?;
+    let stack = read_with(&args.sources, args.stack.as_str(), args.build, &validate_offline)?;
     let mut output = Output::new();
     for warning in &stack.warnings {
         output.warning(warning);
@@ -43,15 +42,20 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
-/// are resolved against the directory of the first file.
+/// Reads Compose files for a deployment, and validates the services as a node would.
 pub(super) fn read(sources: &SourceArgs, stack: &str, build: bool) -> anyhow::Result<Stack> {
-    #[cfg(feature = "node")]
-    let check = |spec: &ServiceSpec| shoal_node::validate_offline(spec).map_err(|why| why.to_string());
-    #[cfg(not(feature = "node"))]
-    let check = |_: &ServiceSpec| Ok(());
+    load(sources, stack, build, &validate_offline, shoal_compose::read)
+}
 
-    read_with(&sources.or_default_files()?, stack, build, &check)
+#[cfg(feature = "node")]
+fn validate_offline(spec: &ServiceSpec) -> Result<(), String> {
+    shoal_node::validate_offline(spec).map_err(|why| why.to_string())
+}
+
+/// A client without the node's code leaves the checks to the node.
+#[cfg(not(feature = "node"))]
+fn validate_offline(_: &ServiceSpec) -> Result<(), String> {
+    Ok(())
 }
 
 /// Has the node validate all services before anything is deployed. Some checks need the existing services, and
@@ -64,24 +68,28 @@ pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::
     Ok(())
 }
 
-/// Like [`read`], but with a custom check for services.
+/// Like [`read`], for a stack that is not deployed, and with a custom check. Unset variables only cause a warning.
 pub(in crate::commands) fn read_with(
     sources: &SourceArgs,
     stack: &str,
     build: bool,
     check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
 ) -> anyhow::Result<Stack> {
-    let files = &sources.files;
+    load(sources, stack, build, check, shoal_compose::preview)
+}
+
+/// Converts the files with `convert`. Relative paths are resolved against the directory of the first file.
+fn load(
+    sources: &SourceArgs,
+    stack: &str,
+    build: bool,
+    check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
+    convert: fn(&[String], &ReadContext<'_>) -> Result<Stack, ComposeError>,
+) -> anyhow::Result<Stack> {
+    let Sources { files, variables, profiles } = sources.resolve()?;
     let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
     let folder = files.first().and_then(|path| path.parent()).unwrap_or(Path::new(""));
     let absolute = std::path::absolute(folder.join("."))?;
-    let variables = Variables::load(&sources.env_file)?;
-    let mut profiles = sources.profile.clone();
-    if profiles.is_empty()
-        && let Some(list) = variables.get("COMPOSE_PROFILES")
-    {
-        profiles.extend(list.split(',').map(|profile| profile.trim().to_owned()));
-    }
 
     let context = ReadContext {
         stack,
@@ -97,14 +105,7 @@ pub(in crate::commands) fn read_with(
     };
 
     let names: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
-    let read = shoal_compose::read(&texts, &context);
-
-    // An unread file can be the reason why the stack is invalid, so these warnings come before the error.
-    for warning in variables.warnings(folder) {
-        Output::new().warning(warning);
-    }
-
-    let mut stack = read.with_context(|| names.join(", "))?;
+    let mut stack = convert(&texts, &context).with_context(|| names.join(", "))?;
     stack.warnings = [label_warnings(&stack), stack.warnings].concat();
     if !stack.skipped.is_empty() {
         Output::new().note(&format!("Skipping {}: use --profile to select their profiles", stack.skipped.join(", ")));

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Args;
 
-use super::variables::{DEFAULT_FILE, Variables};
+use super::variables::Variables;
 use crate::commands::output::Output;
 
 /// The names that Docker Compose looks for, in its order.
@@ -16,11 +16,11 @@ const OVERRIDE_FILES: [&str; 4] =
 #[derive(Clone, Debug, Default, Args)]
 pub struct SourceArgs {
     /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable) [default:
-    /// compose.yaml, compose.override.yaml and .env, as for Docker Compose].
+    /// compose.yaml and compose.override.yaml, as for Docker Compose].
     #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
     pub(in crate::commands) files: Vec<PathBuf>,
-    /// Read the variables of the Compose files from a file such as .env. The shell's variables and later files take
-    /// precedence (repeatable).
+    /// Read the variables of the Compose files from a file. The shell's variables and later files take precedence
+    /// (repeatable) [default: $COMPOSE_ENV_FILES, or the .env next to the first Compose file].
     #[arg(long, value_name = "FILE")]
     pub(in crate::commands) env_file: Vec<PathBuf>,
     /// Include the services of a profile, or of all profiles with `*` (repeatable) [default: $COMPOSE_PROFILES].
@@ -28,35 +28,54 @@ pub struct SourceArgs {
     pub(in crate::commands) profile: Vec<String>,
 }
 
-impl SourceArgs {
-    /// Finds the files that Docker Compose would read, unless the user has named any.
-    pub(super) fn or_default_files(&self) -> anyhow::Result<Self> {
-        let mut sources = self.clone();
-        if !sources.files.is_empty() {
-            return Ok(sources);
-        }
+/// The Compose files of a stack, with their variables and profiles.
+pub(super) struct Sources {
+    pub(super) files: Vec<PathBuf>,
+    pub(super) variables: Variables,
+    pub(super) profiles: Vec<String>,
+}
 
+impl SourceArgs {
+    /// Selects what Docker Compose would read. Prints the names of the files if the user has not named all of them.
+    pub(super) fn resolve(&self) -> anyhow::Result<Sources> {
         let here = std::env::current_dir()?;
-        let found = here.ancestors().find_map(|folder| Some((folder, first_in(folder, &FILES)?)));
-        let (folder, file) = found.context(
-            "neither this directory nor a parent has a compose.yaml or docker-compose.yml: name the file with -c",
-        )?;
-        sources.files.push(file);
-        sources.files.extend(first_in(folder, &OVERRIDE_FILES));
-        if sources.env_file.is_empty() {
-            sources.env_file.extend(first_in(folder, &[DEFAULT_FILE]));
-        }
+        let files = if self.files.is_empty() { default_files(&here)? } else { self.files.clone() };
+
+        // Standard input has no directory, so the next file or else the current directory provides the `.env`.
+        let first = files.iter().find(|path| *path != Path::new("-"));
+        let project = first.and_then(|path| path.parent()).unwrap_or(&here);
+        // Compose reads the `.env` of the current directory before it searches the parents for a Compose file.
+        let folders = if self.files.is_empty() && project != here { vec![&here, project] } else { vec![project] };
+        let variables = Variables::load(&self.env_file, &folders, Box::new(|name| std::env::var(name).ok()))?;
 
         // The default files would be another application, whose deployment could remove services or publish ports.
-        if let Some(files) = Variables::load(&sources.env_file)?.get("COMPOSE_FILE").filter(|files| !files.is_empty()) {
-            anyhow::bail!("COMPOSE_FILE is set to {files:?}, but is not supported: name each of its files with -c");
+        if self.files.is_empty() && variables.get("COMPOSE_FILE").is_some_and(|files| !files.is_empty()) {
+            anyhow::bail!("COMPOSE_FILE is set, but is not supported: name each of its files with -c");
         }
 
-        let paths = sources.files.iter().chain(&sources.env_file);
-        let names: Vec<_> = paths.map(|path| path.trim_prefix(&here).display().to_string()).collect();
-        Output::new().note(&format!("Reading {}", names.join(", ")));
-        Ok(sources)
+        if files != self.files || variables.files != self.env_file {
+            let paths = files.iter().chain(&variables.files);
+            let names: Vec<_> = paths.map(|path| path.trim_prefix(&here).display().to_string()).collect();
+            Output::new().note(&format!("Reading {}", names.join(", ")));
+        }
+
+        let mut profiles = self.profile.clone();
+        if profiles.is_empty()
+            && let Some(list) = variables.get("COMPOSE_PROFILES")
+        {
+            profiles.extend(list.split(',').map(|profile| profile.trim().to_owned()));
+        }
+        Ok(Sources { files, variables, profiles })
     }
+}
+
+/// Returns the Compose file of this directory or of its nearest parent that has one, and its override file.
+fn default_files(here: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let found = here.ancestors().find_map(|folder| Some((folder, first_in(folder, &FILES)?)));
+    let (folder, file) = found.context(
+        "neither this directory nor a parent has a compose.yaml or docker-compose.yml: name the file with -c",
+    )?;
+    Ok([file].into_iter().chain(first_in(folder, &OVERRIDE_FILES)).collect())
 }
 
 fn first_in(folder: &Path, names: &[&str]) -> Option<PathBuf> {

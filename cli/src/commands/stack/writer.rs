@@ -296,7 +296,12 @@ impl<'a> Writer<'a> {
 
             output.progress(&format!("{}: waiting for its tasks to stop", step.name));
             if !self.wait_until_stopped(id, limit).await? {
-                output.warning(format!("tasks of the removed service {} may still be running", step.name));
+                bail!(
+                    "the removed service {} still has running tasks, so {} would be a second writer of its data: check \
+                     its nodes with `shoal node ls`, and deploy again when the tasks have stopped",
+                    step.name,
+                    spec.name.as_deref().unwrap_or_default()
+                );
             }
         }
         Ok(())
