@@ -111,6 +111,7 @@ const SHELL: &[(&str, Test<Hosts>)] = named_by_function![
     stacks::deploying::docker_and_shoal_deploy_same_spec,
     stacks::deploying::stack_deploy_follows_moved_tag,
     stacks::deploying::stack_errors_are_reported_together,
+    stacks::deploying::compose_keys_apply_or_fail,
     stacks::volumes::staged_deployment_keeps_volumes_together,
     services::commands::terminal_gets_prompts_and_narrow_tables,
     volumes::moves::rejoined_machine_reuses_volumes,

@@ -143,8 +143,11 @@ fn variables_come_from_env_files(engines: &mut Engines) -> Result<()> {
     write(engines, "dotenv/more", "STAGE=test-${ZONE}\n")?;
 
     let config = "shoal stack config -c dotenv/app.yml";
-    warns(engines, config, "dotenv/.env sets STAGE, but is not read")?;
     for (script, expected) in [
+        (config.to_owned(), "STAGE=production"),
+        (format!("COMPOSE_DISABLE_ENV_FILE=1 {config}"), "STAGE=dev"),
+        (format!("COMPOSE_ENV_FILES=dotenv/.env,dotenv/more {config}"), "STAGE=test-eu"),
+        ("cd dotenv; shoal stack config -c - <app.yml".to_owned(), "STAGE=production"),
         (format!("STAGE=shell {config}"), "STAGE=shell"),
         (format!("STAGE=shell {config} --env-file dotenv/.env"), "STAGE=shell"),
         (format!("{config} --env-file dotenv/.env"), "STAGE=production"),
