@@ -19,17 +19,25 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const LINES_MAX: usize = 10;
 const LINE_BYTES_MAX: usize = 400;
 
-/// Returns the last probe of a slot's newest task if it failed.
-///
-/// If that task has no probe yet, or the slot is waiting for a restart, this returns the probe that made the previous
-/// task unhealthy.
+/// Returns the last failed probe of a slot, without its output unless the caller manages the service.
 pub(super) async fn failed_probe(
     cluster: &ClusterAccess,
     views: &Views,
     slot: (ServiceId, u32),
 ) -> Option<FailedProbe> {
-    Permissions::current().check_logs(views, Some(&slot.0)).ok()?;
+    let mut probe = last_failure(cluster, views, slot).await?;
+    // The output can quote the command of the check, which often contains a password.
+    if !Permissions::current().manages_service(views, &slot.0) {
+        probe.output.clear();
+    }
+    Some(probe)
+}
 
+/// Returns the last probe of a slot's newest task if it failed.
+///
+/// If that task has no probe yet, or the slot is waiting for a restart, this returns the probe that made the previous
+/// task unhealthy.
+async fn last_failure(cluster: &ClusterAccess, views: &Views, slot: (ServiceId, u32)) -> Option<FailedProbe> {
     // The views list the live tasks of a slot first, and then the finished tasks. Each group starts with the newest.
     let in_slot = |task: &&TaskView| task.report.slot == slot.1 && task.reachable;
     let tasks: Vec<&TaskView> = views.tasks_of(&slot.0).iter().filter(in_slot).collect();

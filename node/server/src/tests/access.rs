@@ -122,6 +122,24 @@ async fn only_administrators_see_passwords_and_tokens() {
 }
 
 #[tokio::test]
+async fn only_administrators_see_the_output_of_a_health_check() {
+    let cluster = cluster(None);
+    let container = format!("/containers/{}/json", cluster.handle.cluster.views().tasks[0].report.id);
+    let keys = AccessRole::ALL.map(|role| (role, Credential::Key(key(role))));
+
+    for (role, credential) in keys.into_iter().chain([(AccessRole::Read, Credential::Task)]) {
+        for path in ["/shoal/why?service=web&slot=1", &container] {
+            let response = send(&cluster, credential.clone(), request("GET", path)).await;
+            assert_eq!(response.status(), StatusCode::OK, "{credential:?}: {path}");
+
+            let body = to_bytes(response.into_body(), 1 << 24).await.unwrap();
+            let has_output = String::from_utf8_lossy(&body).contains("ééé");
+            assert_eq!(has_output, role == AccessRole::Admin, "{credential:?}: {path}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn expired_and_revoked_keys_get_nothing() {
     let cluster = cluster(Some(1));
     for id in [key(AccessRole::Admin), ObjectId([9; 16])] {
