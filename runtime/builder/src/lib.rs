@@ -66,7 +66,7 @@ impl Build {
             stages.insert_arguments(|instruction| mounted_files::argument(instruction, &context, &mut known))?;
         }
 
-        warnings.extend(setuid::warnings(&stages, &context)?);
+        setuid::check(&stages, &context)?;
         stages.warnings = warnings;
         Ok(stages)
     }
@@ -84,9 +84,6 @@ impl Build {
         let inherited = bases.iter().map(|(name, image)| (name.clone(), Inherited::from_image(image))).collect();
         let stages = corrections::apply(stages, inherited, &self.options.arguments, self.buildah.version)
             .map_err(anyhow::Error::msg)?;
-        for warning in &stages.warnings {
-            lines.send(format!("[Warning] {warning}\n")).await?;
-        }
 
         let ids = self.import_bases(bases).await?;
         let dockerfile = self.workspace.path("Dockerfile");

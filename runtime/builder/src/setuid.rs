@@ -1,4 +1,4 @@
-//! Warns about files that lose their setuid or setgid bit, which buildah clears when it copies from the context.
+//! Rejects files that would lose their setuid or setgid bit, which buildah clears when it copies from the context.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,20 @@ const SPECIAL_BITS: u32 = 0o6000;
 /// Maximum number of files that are compared with the instructions.
 const FILES_MAX: usize = 100;
 
-/// Returns a warning for each instruction that copies such a file.
-pub(super) fn warnings(stages: &Stages, context: &Path) -> io::Result<Vec<String>> {
+/// Returns an error for the first instruction that copies such a file.
+pub(super) fn check(stages: &Stages, context: &Path) -> anyhow::Result<()> {
     let mut files = Vec::new();
     find(context, Path::new(""), &mut files)?;
 
-    let mut warnings = Vec::new();
     for instruction in stages.instructions() {
         if let Some(file) = first_copied(instruction, &files) {
-            let message = format!("{file:?} loses its setuid or setgid bit: set the mode with --chmod, or run chmod");
-            warnings.push(instruction.error(message));
+            anyhow::bail!(instruction.error(format!(
+                "{file:?} would lose its setuid or setgid bit: set the mode with --chmod, or clear the bit in the \
+                 context with `chmod ug-s`"
+            )));
         }
     }
-    Ok(warnings)
+    Ok(())
 }
 
 fn find(context: &Path, directory: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {

@@ -131,8 +131,9 @@ fn image_matches_dockers_builder(engines: &mut Engines) -> Result<()> {
     with_each_buildah(engines, |engines| {
         engines.sh(ALONE, &build("-t with-volume", base))?;
         engines.sh(ALONE, files)?;
-        let printed = engines.sh(ALONE, &build("-t matching", dockerfile))?;
-        ensure!(printed.contains("COPY on line 9: \"tool\" loses its setuid"), "{printed}");
+        engines.fails(ALONE, &build("-t matching", dockerfile), "COPY on line 9: \"tool\" would lose its setuid")?;
+        engines.sh(ALONE, "chmod u-s context/tool")?;
+        engines.sh(ALONE, &build("-t matching", dockerfile))?;
 
         engines.prints(ALONE, "docker run --rm matching", "/bin/ash mounted hello 1000 0 tool")?;
         engines.prints(ALONE, "docker inspect -f '{{json .Config.Volumes}}' matching", r#"{"/inherited":{},"/own":{}}"#)

@@ -34,6 +34,8 @@ pub(crate) struct Inherited {
     volume_inputs: BTreeSet<String>,
     /// Whether a variable has changed since the default of an argument used it.
     has_changed_default: bool,
+    /// The variable whose change has forced the volumes to be declared before the end.
+    changed_volume_input: Option<String>,
 }
 
 impl Inherited {
@@ -56,7 +58,7 @@ impl Inherited {
     }
 }
 
-/// Returns the corrected stages, with only the new warnings.
+/// Returns the corrected stages, or an error if this version of buildah would produce a different image.
 ///
 /// `given` has the build arguments, and `bases` has the settings of each image.
 pub(crate) fn apply(
@@ -74,7 +76,6 @@ pub(crate) fn apply(
         hidden: None,
         output: Vec::new(),
         added_bytes: 0,
-        warnings: Vec::new(),
     };
 
     for stage in &mut corrected.stages {
@@ -98,7 +99,6 @@ pub(crate) fn apply(
         corrector.declare_volumes();
         last.instructions.append(&mut corrector.output);
     }
-    corrected.warnings = corrector.warnings;
     Ok(corrected)
 }
 
@@ -113,7 +113,6 @@ struct Corrector<'a> {
     /// The corrected instructions of the current stage.
     output: Vec<Instruction>,
     added_bytes: usize,
-    warnings: Vec<String>,
 }
 
 impl Corrector<'_> {
@@ -141,6 +140,12 @@ impl Corrector<'_> {
                 return Ok(());
             }
             "RUN" if self.version < MODERN => {
+                if let Some(name) = &self.state.changed_volume_input {
+                    return Err(format!(
+                        "the step would lose its changes in volumes, because {name:.64} has changed since a VOLUME \
+                         used it: use another name, or install buildah {MODERN}"
+                    ));
+                }
                 for flag in &mut instruction.flags {
                     self.resolve_target(flag)?;
                 }
@@ -156,8 +161,9 @@ impl Corrector<'_> {
         self.count(self.state.bytes())?;
         self.hidden = None;
         if self.version < MODERN && self.state.has_changed_default {
-            self.warnings.push(from.error(
-                "an inherited ARG uses a variable that has changed since, and gets its new value: use ENV instead",
+            return Err(format!(
+                "an inherited ARG uses a variable that has changed since, and would get its new value: use ENV \
+                 instead, or install buildah {MODERN}"
             ));
         }
         self.output.push(from);
@@ -175,6 +181,8 @@ impl Corrector<'_> {
     fn assign(&mut self, instruction: &Instruction) {
         for (index, word) in words::split(&instruction.arguments).into_iter().enumerate() {
             let name = match word.split_once('=') {
+                // `ENV A=$A` only makes an argument permanent.
+                Some((name, value)) if is_variable(value, name) => continue,
                 Some((name, _)) => name,
                 None if index == 0 && instruction.keyword == "ENV" => word,
                 None => continue,
@@ -183,9 +191,7 @@ impl Corrector<'_> {
             self.state.has_changed_default |= self.state.argument_inputs.contains(name);
             if self.state.volume_inputs.contains(name) {
                 self.declare_volumes();
-                self.warnings.push(instruction.error(format!(
-                    "a VOLUME uses {name:.64}, so later RUN steps lose their changes in volumes: use another name"
-                )));
+                self.state.changed_volume_input = Some(name.to_owned());
             }
         }
     }
@@ -309,4 +315,10 @@ fn sorted_array(items: &[String]) -> String {
     let mut items = items.to_vec();
     items.sort();
     Value::from(items).to_string()
+}
+
+/// Returns `true` if a value consists of nothing but the variable `name`.
+fn is_variable(value: &str, name: &str) -> bool {
+    let Some(used) = value.trim_matches('"').strip_prefix('$') else { return false };
+    used == name || used == format!("{{{name}}}")
 }

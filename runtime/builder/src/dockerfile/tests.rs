@@ -105,12 +105,12 @@ fn volumes_are_declared_before_their_variables_change() {
 }
 
 #[test]
-fn changed_default_of_an_inherited_argument_is_reported() {
-    for (name, count) in [("D", 1), ("E", 0)] {
-        let text = format!("FROM a AS b\nARG P=$D\nENV {name}=2\nFROM b");
-        let stages = Stages::select(Dockerfile::parse(&text).unwrap(), &BTreeMap::new(), None).unwrap();
-        let stages = corrections::apply(&stages, BTreeMap::new(), &BTreeMap::new(), Version(1, 28)).unwrap();
-        assert_eq!(stages.warnings.len(), count, "{name}");
+fn changes_that_old_versions_get_wrong_are_rejected() {
+    for (assignment, is_rejected) in [("D=2", true), ("D=${D}2", true), ("E=2", false), ("D=$D", false)] {
+        for text in ["FROM a AS b\nARG P=$D\nENV {}\nFROM b", "FROM a\nVOLUME $D\nENV {}\nRUN true"] {
+            let text = text.replace("{}", assignment);
+            assert_eq!(corrected(&text).is_err(), is_rejected, "{text}");
+        }
     }
 }
 
