@@ -9,6 +9,9 @@ pub const NOTE_LABEL: &str = "shoal.note";
 /// The header of a log response that confirms the parameters `grep` and `task`. The client of 0.5.0 requires it.
 pub const LOG_FILTERS_HEADER: &str = "shoal-log-filters";
 
+/// The header of a request whose image name is looked up at its registry only if no node has the image.
+pub const NO_RESOLVE_IMAGE_HEADER: &str = "shoal-no-resolve-image";
+
 /// The maximum number of lines before and after a match in a log.
 pub const LOG_CONTEXT_MAX: u32 = 100;
 
@@ -17,6 +20,12 @@ pub const APPARMOR: &str = "shoal.apparmor";
 
 /// The container label that selects the user namespace: `private` creates one, and `host` uses the host's.
 pub const USERNS: &str = "shoal.userns";
+
+/// The container label that makes tasks privileged if it is `on`.
+pub const PRIVILEGED: &str = shoal_cluster::intent::model::service::host_access::PRIVILEGED_LABEL;
+
+/// The container label that puts tasks in the host's PID namespace if it is `host`.
+pub const PID: &str = shoal_cluster::intent::model::service::host_access::PID_LABEL;
 
 /// The container label with a comma-separated list of devices, each as `HOST[:CONTAINER[:ACCESS]]` or a CDI name.
 pub const DEVICES: &str = shoal_cluster::intent::model::service::devices::DEVICES_LABEL;

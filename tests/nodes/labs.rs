@@ -55,6 +55,7 @@ const WEB: &[(&str, Test<Lab>)] = named_by_function![
     tasks::health::tcp_and_http_health_checks_work,
     tasks::health::health_survives_daemon_restart,
     tasks::options::user_namespace_keeps_features,
+    tasks::options::labels_give_access_to_the_host,
     tasks::exits::exit_reason_is_reported,
     volumes::local::volume_keeps_data_and_pins_tasks,
     volumes::local::force_removes_volume_of_dead_node,

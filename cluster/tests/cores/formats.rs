@@ -54,6 +54,25 @@ fn operator_can_hold_the_format() {
     world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
 }
 
+#[test]
+fn access_to_the_host_waits_for_nodes_that_apply_it() {
+    let mut world = World::in_previous_format(1);
+    let commands = [("root", "shoal.privileged", "on"), ("top", "shoal.pid", "host")].map(|(name, label, value)| {
+        let mut spec = spec(name, 1);
+        spec.task.labels.insert(label.to_owned(), value.to_owned());
+        move || Command::CreateService(spec.clone())
+    });
+    for command in &commands {
+        assert_matches!(world.apply(0, command()), Err(CommandError::FormatBehind { needs: 19, .. }));
+    }
+
+    world.apply(0, Command::HoldFormat(false)).unwrap();
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT]);
+    for command in &commands {
+        world.apply(0, command()).unwrap();
+    }
+}
+
 /// Encodes a service as a later release would, with a field that this release does not know.
 fn encode_with_unknown_field(service: &Service) -> Vec<u8> {
     [wire::encode(service), wire::encode(&(FORMAT + 3, vec![(900_u16, vec![1_u8])]))].concat()

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::hosts::{Host, Hosts};
 use crate::support::lone::Lone;
 use crate::support::scripted::{TOOLS, directory, script, written};
 use crate::support::shell::{IDLE, shell, wait_for_output};
-use crate::support::{Lab, PROGRAM, docker, until};
+use crate::support::{Lab, PROGRAM, docker, tools, until};
 
 /// Options for the service `seen`. The effect of each option is visible inside the container.
 const SEEN_OPTIONS: [&str; 30] = [
@@ -157,6 +157,45 @@ pub(crate) fn user_namespace_keeps_features(lab: &mut Lab) -> Result<()> {
     ["service rm answers", "service rm users", "service rm missing", "secret rm key"]
         .iter()
         .try_for_each(|line| lab.ok(line).map(drop))
+}
+
+/// Only a service's labels give access to the host, and a task in the host's PID namespace leaves no process behind.
+pub(crate) fn labels_give_access_to_the_host(lab: &mut Lab) -> Result<()> {
+    let out = directory(lab, "host-access")?;
+    script(
+        &out,
+        "sleep 86417 & seen=seen\n\
+         [ -c /dev/kmsg ] && seen=$seen,devices; [ $PPID -gt 1 ] && seen=$seen,processes\n\
+         echo $seen > /out/$SHOAL_SERVICE; exec sleep 600\n",
+    )?;
+    let config = json!({ "Labels": { "shoal.privileged": "on", "shoal.pid": "host" } });
+    lab.ok(&format!("image load {}", tools::archive(&out, "grasping:1", &config)?.display()))?;
+
+    let options = format!("--detach --stop-grace-period 1s --mount type=bind,source={},target=/out", out.display());
+    let services = [
+        ("by-image", "", "seen"),
+        ("privileged", "--container-label shoal.privileged=on", "seen,devices"),
+        ("host-pids", "--container-label shoal.pid=host", "seen,processes"),
+    ];
+    for (name, label, _) in services {
+        lab.ok(&format!("service create --name {name} {options} {label} grasping:1 /bin/sh /out/run"))?;
+    }
+    for (name, _, expected) in services {
+        let seen = written(&out.join(name))?;
+        ensure!(seen.trim() == expected, "{name}: {seen}");
+    }
+
+    let await_children = |expected: usize| {
+        until(&format!("{expected} children are running"), || {
+            let commands = fs::read_dir("/proc")?.flatten().flat_map(|entry| fs::read(entry.path().join("cmdline")));
+            let count = commands.filter(|command| command.ends_with(b"sleep\x0086417\0")).count();
+            ensure!(count == expected, "{count} are running");
+            Ok(())
+        })
+    };
+    await_children(services.len())?;
+    lab.ok("service rm by-image privileged host-pids")?;
+    await_children(0)
 }
 
 /// If the kernel cannot enforce a limit, the task is rejected unless the node runs with `--limits-where-possible`.

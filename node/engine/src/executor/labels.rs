@@ -1,13 +1,15 @@
-//! Parses the container labels for user namespaces and devices, which Docker's service spec has no fields for.
+//! Parses the container labels for namespaces, privileges and devices, which Docker's service spec has no fields for.
 //!
 //! See `docs/guides/containers.md`.
 
 use std::collections::BTreeMap;
 
-pub(super) use shoal_api::services::{DEVICES, USERNS};
+pub(super) use shoal_api::services::{DEVICES, PID, PRIVILEGED, USERNS};
 use shoal_cluster::hash::digest;
+use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::devices::DeviceName;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
+use shoal_cluster::intent::model::service::runtime::AppArmor;
 use shoal_containers::ContainerSpec;
 
 use crate::container::config::DeviceMapping;
@@ -18,6 +20,34 @@ const IDS: u32 = 1 << 16;
 /// The range of host ids that systemd reserves for containers. Each namespace starts at a multiple of [`IDS`] in it
 /// (systemd.io, "Users, Groups, UIDs and GIDs").
 const FIRST_IDS: std::ops::Range<u32> = 0x0008_0000..0x7000_0000;
+
+/// The reason why a task cannot get the access to the host that its labels request.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HostAccessError {
+    #[error("invalid label {label}={value}: the value must be {} or {}", allowed[0], allowed[1])]
+    Value { label: &'static str, value: String, allowed: [&'static str; 2] },
+    #[error("a privileged task ignores {0}: remove either that option or the label {PRIVILEGED}")]
+    Overridden(&'static str),
+}
+
+/// Checks the labels for privileged tasks and for the PID namespace. The runtime rejects them with a user namespace.
+pub(super) fn check_host_access(task: &TaskSpec) -> Result<(), HostAccessError> {
+    for (label, allowed) in [(PRIVILEGED, ["on", "off"]), (PID, ["host", "private"])] {
+        if let Some(value) = task.labels.get(label)
+            && !allowed.contains(&value.as_str())
+        {
+            return Err(HostAccessError::Value { label, value: value.clone(), allowed });
+        }
+    }
+
+    if task.is_privileged() && !task.container.capabilities_dropped.is_empty() {
+        return Err(HostAccessError::Overridden("dropped capabilities"));
+    }
+    if task.is_privileged() && task.container.apparmor == Some(AppArmor::Default) {
+        return Err(HostAccessError::Overridden("the default AppArmor profile"));
+    }
+    Ok(())
+}
 
 /// Applies a task's labels to its container spec. `spec.id` must already be set.
 pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec) -> Result<(), String> {

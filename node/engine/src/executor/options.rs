@@ -19,6 +19,8 @@ use crate::container::spec::Defaults;
 ///
 /// Anything that depends on the node, such as a host path or a user name, is checked when the task starts.
 pub fn check(task: &TaskSpec) -> Result<(), String> {
+    labels::check_host_access(task).map_err(|error| error.to_string())?;
+
     let defaults = Defaults { cgroup_parent: "shoal", ..Defaults::default() };
     let mut spec = settings::requested(task).spec("check", &defaults).map_err(|error| error.to_string())?;
 
@@ -145,6 +147,31 @@ mod tests {
         assert!(error_of(labelled(labels::USERNS, "mine")).contains("neither private nor host"));
         assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:/etc/fuse")).contains("below /dev"));
         assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:x")).contains("must be a combination of r, w and m"));
+    }
+
+    #[test]
+    fn access_to_the_host_is_opt_in_and_checked() {
+        let spec_of = |task: &TaskSpec| settings::requested(task).spec("task", &Defaults::default()).unwrap();
+        for (label, on, off) in [(labels::PRIVILEGED, "on", "off"), (labels::PID, "host", "private")] {
+            let mut task = task(|_| ());
+            for value in [off, on] {
+                task.labels.insert(label.to_owned(), value.to_owned());
+                assert_eq!(check(&task), Ok(()));
+
+                let spec = spec_of(&task);
+                let granted = [spec.privileged, spec.namespaces.pid == runtime::Namespace::Host];
+                assert_eq!(granted, [value == "on", value == "host"], "{label}={value}");
+            }
+
+            task.labels.insert(labels::USERNS.to_owned(), "private".to_owned());
+            assert!(check(&task).unwrap_err().contains("user namespace"), "{label}");
+            task.labels.insert(label.to_owned(), "true".to_owned());
+            assert!(check(&task).unwrap_err().contains(&format!("must be {on} or {off}")), "{label}");
+        }
+
+        let mut hardened = task(|options| options.capabilities_dropped = vec!["ALL".to_owned()]);
+        hardened.labels.insert(labels::PRIVILEGED.to_owned(), "on".to_owned());
+        assert!(check(&hardened).unwrap_err().contains("dropped capabilities"));
     }
 
     #[test]

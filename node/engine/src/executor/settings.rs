@@ -84,6 +84,9 @@ fn host_config(task: &TaskSpec) -> HostConfig {
         dns_options: Some(options.dns.options.clone()),
         dns_search: Some(options.dns.search.clone()),
         extra_hosts: Some(options.hosts.iter().map(extra_host).collect()),
+        // The labels of the image are merged later, so an image cannot grant itself these two options.
+        privileged: task.is_privileged(),
+        pid_mode: if task.has_host_pids() { "host".to_owned() } else { String::new() },
         cap_add: Some(options.capabilities_added.clone()),
         cap_drop: Some(options.capabilities_dropped.clone()),
         security_opt: Some(security_options(options)),

@@ -85,7 +85,7 @@ pub(super) fn class_of_label(key: &str) -> Option<Class> {
         | "userns"
         | "apparmor"
         | "deploy-keys" => Class::Fixed,
-        "devices" | "metadata" | "api" => Class::Host,
+        "devices" | "metadata" | "api" | "privileged" | "pid" => Class::Host,
         _ => return None,
     })
 }

@@ -50,6 +50,8 @@ const HOST: &[Change] = &[
     |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "/dev/fuse".to_owned())]),
     |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "gpu=all".to_owned())]),
     |spec| spec.task.labels.extend([("shoal.devices".to_owned(), "example.com/gpu=0".to_owned())]),
+    |spec| spec.task.labels.extend([("shoal.privileged".to_owned(), "on".to_owned())]),
+    |spec| spec.task.labels.extend([("shoal.pid".to_owned(), "host".to_owned())]),
     |spec| label(spec, "shoal.of-a-later-release", "on"),
 ];
 

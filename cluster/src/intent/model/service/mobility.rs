@@ -128,6 +128,8 @@ impl TaskSpec {
         has_only_own_mounts
             && has_only_portable_labels
             && !host_network
+            && !self.is_privileged()
+            && !self.has_host_pids()
             && matches!(apparmor, None | Some(AppArmor::Default | AppArmor::Disabled))
     }
 }
@@ -220,6 +222,9 @@ mod tests {
             ("shoal.apparmor", "mine", NeedsHost),
             ("shoal.apparmor", "unconfined", Free),
             ("shoal.userns", "private", NeedsHost),
+            ("shoal.privileged", "on", NeedsHost),
+            ("shoal.privileged", "off", Free),
+            ("shoal.pid", "host", NeedsHost),
             ("tier", "back", Free),
         ] {
             let labels = BTreeMap::from([(String::from(key), String::from(value))]);
