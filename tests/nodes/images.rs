@@ -13,6 +13,7 @@ pub(crate) fn tests() -> Vec<Trial> {
         named_by_function![
             distribution::pull_fails_with_its_registry,
             distribution::build_is_deployed_instead_of_the_registry_image,
+            distribution::loaded_image_wins_until_it_is_pulled_or_pushed,
             distribution::missing_image_stops_no_task,
             distribution::writer_moves_after_its_image,
             distribution::current_and_previous_image_get_a_second_copy,

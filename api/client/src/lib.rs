@@ -34,6 +34,8 @@ pub struct Client {
     credentials: Option<Arc<Credentials>>,
     /// The value of the header that assigns requests to a deployment.
     deployment: Option<String>,
+    /// Whether the node asks the registry about an image that the cluster already has.
+    resolves_images: bool,
     /// The first warning in the headers of a response, which all clones share.
     warning: Arc<OnceLock<String>>,
 }
@@ -48,7 +50,7 @@ pub enum Credentials {
 
 impl Client {
     pub fn new(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, credentials: None, deployment: None, warning: Arc::default() }
+        Self { transport, credentials: None, deployment: None, resolves_images: true, warning: Arc::default() }
     }
 
     /// Creates a client, after checking that a node listens on the socket.
@@ -64,6 +66,11 @@ impl Client {
     /// Returns a client that sends these credentials with its requests.
     pub fn with_credentials(&self, credentials: Option<Credentials>) -> Self {
         Self { credentials: credentials.map(Arc::new), ..self.clone() }
+    }
+
+    /// Returns a client whose image names refer to the images in the cluster, if the cluster has them.
+    pub fn without_resolving_images(&self) -> Self {
+        Self { resolves_images: false, ..self.clone() }
     }
 
     /// Returns the transport, if it has the type `T`.

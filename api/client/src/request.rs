@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_api::lenient::read_model;
 use shoal_api::release::{self, PREVIOUS_VERSION};
+use shoal_api::services::NO_RESOLVE_IMAGE_HEADER;
 use shoal_api::status::WARNING_HEADER;
 use shoal_api::versions::DEPLOYMENT_HEADER;
 
@@ -44,6 +45,9 @@ impl Client {
         let mut head = Builder::new().method(method).header(HOST, "shoal");
         if let Some(deployment) = &self.deployment {
             head = head.header(DEPLOYMENT_HEADER, deployment);
+        }
+        if !self.resolves_images {
+            head = head.header(NO_RESOLVE_IMAGE_HEADER, "1");
         }
         Request { client: self, uri, head, body: Body::empty(), error: None }
     }

@@ -143,23 +143,20 @@ pub struct WaitArgs {
     pub(super) is_scaling: bool,
 }
 
-// Flags of the Docker CLI that shoal accepts but does not need.
+// The flags of the Docker CLI that concern registries.
 #[derive(Clone, Copy, Debug, Args)]
 struct CompatibilityArgs {
     /// Ignored, for compatibility with Docker. Registry credentials are always sent to the node that runs the command.
     #[arg(long)]
     with_registry_auth: bool,
-    /// Ignored, for compatibility with Docker. The image is always resolved through its registry, or through the other
-    /// nodes if the registry does not respond.
+    /// Do not ask the registry for a newer image if the cluster has an image with this name.
     #[arg(long)]
     no_resolve_image: bool,
 }
 
 impl CompatibilityArgs {
-    fn warn(self, output: &mut Output) {
-        if self.no_resolve_image {
-            output.warning("--no-resolve-image has no effect: a service is always pinned to a digest");
-        }
+    fn apply(self, client: &Client) -> Client {
+        if self.no_resolve_image { client.without_resolving_images() } else { client.clone() }
     }
 }
 

@@ -7,7 +7,7 @@ use shoal_cluster::intent::key::Kind;
 use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec, Retention};
 use shoal_cluster::intent::model::certificates::AcmeSettings;
 use shoal_cluster::intent::model::certificates::zones::{Zone, ZoneMethod};
-use shoal_cluster::intent::model::image_tag::ImageTag;
+use shoal_cluster::intent::model::image_tag::{ImageTag, Origin};
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::object::{Data, DataKind, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::file::FileMount;
@@ -313,6 +313,24 @@ fn unused_secret_is_deleted_after_all_managers_have_returned() {
 
     assert_eq!(secret(&mut world, 0), None);
     assert!(!world.views(0).encrypted.has(&SECRET) && world.core(0).intent().removed_objects().is_empty());
+}
+
+#[test]
+fn own_image_wins_over_a_later_concurrent_pull() {
+    let tag = |digest: &str, origin| Command::TagImage(ImageTag::new("web:1".into(), digest.into(), origin));
+    let recorded = |world: &mut World| world.views(0).image_tags.get("web:1").unwrap().tag.digest.clone();
+    let mut world = cluster();
+
+    cut_off(&mut world);
+    apply(&mut world, 0, tag("built", Origin::Cluster));
+    world.run(Duration::from_secs(1));
+    apply(&mut world, STALE, tag("pulled", Origin::Registry));
+    world.heal();
+    world.run(Duration::from_mins(1));
+    assert_eq!(recorded(&mut world), "built");
+
+    apply(&mut world, 0, tag("pulled", Origin::Registry));
+    assert_eq!(recorded(&mut world), "pulled");
 }
 
 #[test]

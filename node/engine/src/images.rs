@@ -25,6 +25,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use shoal_cluster::intent::model::image_tag::Origin;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::progress::Progress;
@@ -75,6 +76,25 @@ pub enum ImageError {
         place: String,
         older: Digest,
     },
+    /// The managers have different images under a name, and no record says which is the newest.
+    #[error(
+        "a different image named {image} is on {others}, and it may be newer: run `shoal image tag {image} {image}` on \
+         the manager that has the right image"
+    )]
+    Ambiguous { image: String, others: String },
+    /// The registry's image differs from the cluster's, and no record says where the cluster's image came from.
+    #[error(
+        "the cluster and the registry have different images named {0}, and the cluster's image may have been built or \
+         loaded here: run `shoal image pull {0}` to use the registry's image, or run `shoal image tag {0} {0}` on a \
+         manager that has the cluster's image to keep it"
+    )]
+    UnknownOrigin(String),
+    /// The name follows a registry that denies access.
+    #[error(
+        "cannot look up the current image {image}: {registry}. To use the image in the cluster, pass \
+         --no-resolve-image, or `--resolve-image never` for a stack"
+    )]
+    Refused { image: String, registry: String },
     /// The task specifies no digest, and the name cannot be resolved.
     #[error("image {0} is not known in this cluster: load it with `shoal image load FILE`")]
     Unknown(String),
@@ -114,7 +134,7 @@ pub struct Images {
     fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     partial_blobs: partial_blobs::PartialBlobs,
     pulls: pulls::Pulls,
-    registry_answers: Mutex<names::RegistryAnswers>,
+    unresponsive: Mutex<names::Unresponsive>,
     /// `None` while the node is not in a cluster.
     tag_writer: Option<TagWriter>,
 }
@@ -139,7 +159,7 @@ impl Images {
             fetching: Mutex::default(),
             partial_blobs: partial_blobs::PartialBlobs::default(),
             pulls: pulls::Pulls::default(),
-            registry_answers: Mutex::default(),
+            unresponsive: Mutex::default(),
             tag_writer: None,
         }
     }
@@ -224,7 +244,7 @@ impl Images {
 
         // A copy from another node is no newer than the record that led to it.
         if let Some(writer) = self.tag_writer.as_ref().filter(|_| is_from_registry) {
-            writer.record(reference, digest).await?;
+            writer.record(reference, digest, Origin::Registry).await?;
         }
         Ok(Pulled { digest, is_newer, warning })
     }

@@ -51,6 +51,7 @@ use crate::http::trace;
 pub(crate) use auth::login;
 pub(crate) use build_cache::build_cache;
 pub(crate) use list::list;
+pub(crate) use pull::fetch_own_if_missing;
 
 /// This node's images, and the containers that use them. Cheap to clone.
 #[derive(Clone)]

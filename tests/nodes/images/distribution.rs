@@ -59,6 +59,45 @@ pub(super) fn build_is_deployed_instead_of_the_registry_image(site: &mut Site) -
     site.ok(0, "stack rm built").map(drop)
 }
 
+pub(super) fn loaded_image_wins_until_it_is_pulled_or_pushed(site: &mut Site) -> Result<()> {
+    let name = format!("{HOST}/owned:1");
+    let pinned = |site: &Site| site.ok(0, "service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} owned");
+    let update = |site: &Site, flags: &str| {
+        site.ok(0, &format!("service update --detach {flags} --image {name} owned"))?;
+        pinned(site)
+    };
+    let logins = site.cluster.path("registry").display().to_string();
+    let update_with_docker = |site: &Site, flag: &str| {
+        let arguments = ["--config", &logins, "service", "update", "--detach", flag, "--image", &name, "owned"];
+        docker(&site.cluster.hosts[0].node, &arguments)?;
+        pinned(site)
+    };
+
+    site.push("owned:1", "stranger")?;
+    site.load(1, &name, "mine")?;
+    until("the first manager runs the image of the second", || {
+        let report = site.ok(0, &format!("run --rm --pull never --network none {name} cat /image"))?;
+        ensure!(report.trim() == "mine", "{report}");
+        Ok(())
+    })?;
+
+    site.ok(0, &format!("service create --detach --name owned --replicas 0 {name}"))?;
+    let mine = pinned(site)?;
+    ensure!(update_with_docker(site, "--with-registry-auth")? == mine, "Docker's client got another image");
+
+    site.ok(0, &format!("image pull {name}"))?;
+    ensure!(update(site, "")? != mine, "the pull had no effect");
+    site.load(0, &name, "mine")?;
+    ensure!(update(site, "")? == mine, "the load had no effect");
+
+    site.ok(0, &format!("push {name}"))?;
+    site.push("owned:1", "colleague")?;
+    ensure!(update(site, "--no-resolve-image")? == mine, "the registry was asked");
+    ensure!(update_with_docker(site, "--no-resolve-image")? == mine, "the registry was asked for Docker's client");
+    ensure!(update(site, "")? != mine, "the tag does not follow the registry after a push");
+    site.ok(0, "service rm owned").map(drop)
+}
+
 pub(super) fn missing_image_stops_no_task(site: &mut Site) -> Result<()> {
     site.load(0, "lost:1", "1")?;
     let id = id_of(site, "lost:1")?;

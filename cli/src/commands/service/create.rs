@@ -53,7 +53,7 @@ pub struct ServiceCreateArgs {
 }
 
 pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    args.compatibility.warn(output);
+    let client = &args.compatibility.apply(client);
     let wait = args.wait;
     let uses = args.uses.resolve(client).await?;
     let mut spec = spec(args)?;

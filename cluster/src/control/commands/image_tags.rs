@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use crate::control::Context;
-use crate::intent::model::image_tag::ImageTag;
+use crate::intent::model::image_tag::{ImageTag, Origin};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{IMAGE_BYTES_MAX, IMAGE_TAGS_MAX};
 
@@ -28,12 +28,15 @@ pub(super) fn write(ctx: &mut Context, tag: &ImageTag) -> Result<Receipt, Comman
     Ok(Receipt::Done)
 }
 
-/// Returns the oldest tag that no node has, or else the oldest tag.
+/// Returns the oldest tag that no node has, or else the oldest tag. The tags of the cluster's own images go last.
 fn least_needed(ctx: &Context) -> Option<String> {
     let images = ctx.reports.iter().flat_map(|(_, report)| &report.images);
     let reported: BTreeSet<&str> = images.filter_map(|image| Some(image.split_once('@')?.0)).collect();
 
     let tags = ctx.intent.image_tags().iter();
-    let oldest = tags.min_by_key(|recorded| (reported.contains(recorded.tag.reference.as_str()), recorded.stamp))?;
+    let oldest = tags.min_by_key(|recorded| {
+        let is_own = recorded.tag.origin() == Origin::Cluster;
+        (reported.contains(recorded.tag.reference.as_str()), is_own, recorded.stamp)
+    })?;
     Some(oldest.tag.reference.clone())
 }

@@ -23,13 +23,46 @@ pub struct ImageTag {
     /// The name and tag, such as `web:1`.
     pub reference: String,
     pub digest: String,
-    /// The digest that the registry has returned for this name since then, if it differs from `digest`.
+    /// The digest that the registry has last returned for this name. Use [`Self::new`] and [`Self::origin`], because
+    /// this field also encodes the origin.
     pub in_registry: Option<String>,
 }
 
 impl Extensible for ImageTag {}
 
+/// The value of `in_registry` for [`Origin::Cluster`]. It is no digest, so 0.5.0 reads it as "no answer".
+const NOT_IN_REGISTRY: &str = "";
+
+/// Where the image of a tag came from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// Releases up to 0.5.0 recorded a pull and a load in the same way.
+    #[default]
+    Unknown,
+    /// The image was built, loaded, imported or tagged in the cluster. It wins over the registry's image.
+    Cluster,
+    /// The image was pulled or pushed. The tag follows the registry.
+    Registry,
+}
+
 impl ImageTag {
+    pub fn new(reference: String, digest: String, origin: Origin) -> Self {
+        let in_registry = match origin {
+            Origin::Unknown => None,
+            Origin::Cluster => Some(NOT_IN_REGISTRY.into()),
+            Origin::Registry => Some(digest.clone()),
+        };
+        Self { reference, digest, in_registry }
+    }
+
+    pub fn origin(&self) -> Origin {
+        match self.in_registry.as_deref() {
+            None => Origin::Unknown,
+            Some(NOT_IN_REGISTRY) => Origin::Cluster,
+            Some(_) => Origin::Registry,
+        }
+    }
+
     /// Returns `true` if no field exceeds [`IMAGE_BYTES_MAX`].
     pub fn is_bounded(&self) -> bool {
         let mut fields = [&self.reference, &self.digest].into_iter().chain(&self.in_registry);
@@ -60,11 +93,13 @@ impl ImageTags {
 
     /// Updates a tag after its register has changed. A value that is invalid or under the wrong key is ignored.
     pub(crate) fn refresh(&mut self, changed: &Key, register: &Register) {
-        let recorded = register.winner().and_then(|version| {
+        let valid = register.versions().iter().filter_map(|version| {
             let (tag, _) = extension::decode::<ImageTag>(version.value.as_ref()?).ok()?;
             let is_valid = tag.is_bounded() && key(&tag.reference) == *changed;
             is_valid.then_some(RecordedTag { tag, author: version.dot.actor.node, stamp: version.stamp })
         });
+        // The latest write comes first. A registry's image replaces the cluster's only if its author knew of that one.
+        let recorded = valid.min_by_key(|recorded| recorded.tag.origin() != Origin::Cluster);
 
         let tags = Arc::make_mut(&mut self.0);
         match recorded {
@@ -90,5 +125,19 @@ impl Intent {
 
     pub fn remove_image_tag(&mut self, wall_ms: u64, reference: &str) -> Entry {
         self.write(wall_ms, key(reference), None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origin_survives_encoding() {
+        for origin in [Origin::Unknown, Origin::Cluster, Origin::Registry] {
+            let tag = ImageTag::new("web:1".into(), "sha256:11".into(), origin);
+            let (decoded, needs) = extension::decode::<ImageTag>(&extension::encode(&tag)).unwrap();
+            assert_eq!((decoded.origin(), needs), (origin, None));
+        }
     }
 }

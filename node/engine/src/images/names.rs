@@ -1,9 +1,9 @@
-//! Resolves image names at their registry, and falls back to the cluster's images if the registry is unavailable.
+//! Decides whether an image name refers to the cluster's image or to the image in its registry.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use parking_lot::MutexGuard;
+use shoal_cluster::intent::model::image_tag::Origin;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::registry::{Login, RegistryError};
@@ -12,6 +12,7 @@ use shoal_sys::error_chain::chain;
 use tokio::time::timeout;
 
 use super::source_order::{Holders, holders};
+use super::sources::{Found, Lookup};
 use super::{ImageError, Images};
 
 /// The registry timeout for a name that the cluster can also resolve.
@@ -21,29 +22,32 @@ const UNRESPONSIVE_FOR: Duration = Duration::from_mins(1);
 /// The maximum number of nodes listed in a message.
 const NAMED_MAX: usize = 3;
 
-/// Cached registry responses for names that the cluster can also resolve.
-#[derive(Default)]
-pub(super) struct RegistryAnswers {
-    /// The registries that timed out, with the time of the timeout.
-    unresponsive: HashMap<String, Instant>,
-    /// For each name, the cluster's digest and the registry's digest at the time of the last response.
-    answers: HashMap<Reference, (Digest, Digest)>,
+/// The registries that timed out, with the time of the timeout.
+pub(super) type Unresponsive = HashMap<String, Instant>;
+
+/// A registry's answer about a name that the cluster can also resolve.
+enum Answer {
+    Image(Digest),
+    Absent,
+    Denied(RegistryError),
+    /// The reason why there is no answer.
+    Outage(String),
 }
 
 impl Images {
-    /// Resolves a name to a digest at its registry.
+    /// Resolves a name to a digest. See `docs/reference/images.md#which-image-a-tag-refers-to`.
     ///
-    /// If the registry does not respond in time, this returns the digest that the cluster has or last had under that
-    /// name. A warning then explains that the image may be outdated or is not on any live node.
+    /// The result has a warning if the registry is unavailable, or if no live node has the cluster's image.
     ///
     /// # Errors
-    /// Returns the registry's error if no manager has ever had an image with this name, and
-    /// [`ImageError::Outdated`] if only an older image with this name is available.
+    /// Returns the registry's error if no manager has ever had an image with this name. Also fails if the name could
+    /// refer to several images.
     pub async fn find(
         &self,
         reference: &Reference,
         login: Option<&Login>,
-    ) -> Result<(Digest, Option<String>), ImageError> {
+        lookup: Lookup,
+    ) -> Result<Found, ImageError> {
         self.await_tag(reference).await;
         let available = self.resolve(&reference.to_string());
         if let Some(digest) = reference.digest().filter(|_| available.is_some()) {
@@ -52,49 +56,73 @@ impl Images {
 
         let Some(known) = available.or_else(|| self.resolve_away(reference)) else {
             let resolved = self.registries.resolve(reference, login).await;
-            return resolved.map(|found| (found.digest, None)).map_err(|error| self.unknown(reference, error));
-        };
-
-        let unavailable_warning = || {
-            let place = self.describe_unavailable(&known)?;
-            Some(format!(
-                "image {reference} is {place}: tasks wait until it is available or you run `shoal image load` on \
-                 another node"
-            ))
+            let digest = resolved.map_err(|error| self.unknown(reference, error))?.digest;
+            self.record_answer(reference, digest, digest).await;
+            return Ok((digest, None));
         };
 
         // For a multi-platform image, use the index, so that each node picks its own platform.
         let known = self.store.index_of(&known);
-        let cluster_warning = || unavailable_warning().or_else(|| self.describe_ambiguous(reference, known));
-        match self.ask_registry(reference, login).await {
-            Ok(answer) => {
-                let warning = match answer {
-                    Some(digest) if digest != known => Some(format!(
-                        "using {reference} from its registry, where it differs from the image in this cluster"
-                    )),
-                    Some(_) => None,
-                    None => {
-                        self.check_newest(reference)?;
-                        cluster_warning()
-                    }
-                };
-                let digest = answer.unwrap_or(known);
-                self.registry_answers().answers.insert(reference.clone(), (known, digest));
+        let origin = self.origin(reference);
+        let is_at_hand = self.last_answer(reference).is_some() || self.describe_unavailable(&known).is_none();
+        if origin == Origin::Cluster || (lookup == Lookup::ClusterFirst && is_at_hand) {
+            return self.find_in_cluster(reference, known);
+        }
+
+        let reason = match self.ask_registry(reference, login).await {
+            Answer::Image(digest) => {
+                if origin == Origin::Unknown && digest != known {
+                    self.check_came_from_registry(reference, known, login).await?;
+                }
                 self.record_answer(reference, known, digest).await;
-                Ok((digest, warning))
+                return Ok((digest, None));
             }
+            Answer::Absent => return self.find_in_cluster(reference, known),
+            // Unlike an outage, an expired login would hold back every later deployment.
+            Answer::Denied(error) if origin == Origin::Registry => {
+                return Err(ImageError::Refused { image: reference.to_string(), registry: chain(&error) });
+            }
+            Answer::Denied(error) => chain(&error),
+            Answer::Outage(reason) => reason,
+        };
+
+        let (digest, unavailable) = self.find_in_cluster(reference, known)?;
+        let warning = unavailable.unwrap_or_else(|| {
+            format!("using {reference} from this cluster, which may be older than in its registry: {reason}")
+        });
+        tracing::warn!("{warning}");
+        Ok((digest, Some(warning)))
+    }
+
+    /// Resolves a name without its registry. `known` is the image that has or last had the name in the cluster.
+    fn find_in_cluster(&self, reference: &Reference, known: Digest) -> Result<Found, ImageError> {
+        if let Some(answer) = self.last_answer(reference) {
+            return Ok((answer, None));
+        }
+
+        self.check_newest(reference)?;
+        self.check_unambiguous(reference, known)?;
+        let warning = self.describe_unavailable(&known).map(|place| {
+            format!(
+                "image {reference} is {place}: tasks wait until it is available or you run `shoal image load` on \
+                 another node"
+            )
+        });
+        Ok((known, warning))
+    }
+
+    /// Returns an error unless the registry also has the cluster's image, which shows that the tag has only moved on.
+    async fn check_came_from_registry(
+        &self,
+        reference: &Reference,
+        known: Digest,
+        login: Option<&Login>,
+    ) -> Result<(), ImageError> {
+        match self.registries.check_readable(reference, known, login).await {
+            Ok(()) | Err(RegistryError::Platform { .. }) => Ok(()),
             Err(error) => {
-                let stale_warning =
-                    || format!("using {reference} from this cluster, which may be older than in its registry: {error}");
-                let (digest, warning) = match self.last_answer(reference, known) {
-                    Some(answer) if answer != known => (answer, stale_warning()),
-                    Some(_) | None => {
-                        self.check_newest(reference)?;
-                        (known, cluster_warning().unwrap_or_else(stale_warning))
-                    }
-                };
-                tracing::warn!("{warning}");
-                Ok((digest, Some(warning)))
+                tracing::debug!(%error, "the registry does not provide the cluster's image");
+                Err(ImageError::UnknownOrigin(reference.to_string()))
             }
         }
     }
@@ -116,7 +144,7 @@ impl Images {
             return Ok((known, None));
         }
 
-        let digest = self.last_answer(reference, known).unwrap_or(known);
+        let digest = self.last_answer(reference).unwrap_or(known);
         let local = self.store.resolve(&name);
         let is_here = local.is_some() && local == self.store.resolve(&digest.to_string());
         let may_be_local =
@@ -130,21 +158,7 @@ impl Images {
     /// Returns the last known digest for a name, from managers that are down or else from a service spec.
     fn resolve_away(&self, reference: &Reference) -> Option<Digest> {
         let views = self.views.borrow();
-        let from_services = || {
-            let specs = views.services.iter().flat_map(|service| {
-                std::iter::once(&service.spec).chain(service.history.iter().map(|kept| &kept.spec))
-            });
-            let mut images = specs.filter_map(|spec| {
-                let ImageRef { reference, digest } = &spec.task.image;
-                Some((reference.parse().ok()?, digest.as_ref()?.parse().ok()?))
-            });
-            let is_match = |(name, digest): &(Reference, Digest)| {
-                reference.digest().map_or_else(|| name == reference, |wanted| wanted == *digest)
-            };
-            images.find(is_match).map(|(_, digest)| digest)
-        };
-
-        named(&views, &views.images_away, reference).or_else(from_services)
+        named(&views, &views.images_away, reference).or_else(|| in_services(&views, reference).next())
     }
 
     /// Describes where an image is if no live node has it. Returns `None` if the image is available.
@@ -174,39 +188,47 @@ impl Images {
         ImageError::AtWorkers { image: reference.to_string(), workers, registry: chain(&error) }
     }
 
-    /// Resolves a name at its registry. Returns `None` if the registry has no such image.
-    async fn ask_registry(&self, reference: &Reference, login: Option<&Login>) -> Result<Option<Digest>, String> {
+    async fn ask_registry(&self, reference: &Reference, login: Option<&Login>) -> Answer {
         let registry = reference.domain();
         let is_unresponsive =
-            self.registry_answers().unresponsive.get(registry).is_some_and(|asked| asked.elapsed() < UNRESPONSIVE_FOR);
+            self.unresponsive.lock().get(registry).is_some_and(|asked| asked.elapsed() < UNRESPONSIVE_FOR);
 
         if !is_unresponsive {
             match timeout(REGISTRY_TIMEOUT, self.registries.resolve(reference, login)).await {
-                Ok(Ok(resolved)) => return Ok(Some(resolved.digest)),
-                Ok(Err(error)) if is_absent(&error, reference) => return Ok(None),
-                Ok(Err(error)) => return Err(chain(&error)),
+                Ok(Ok(resolved)) => return Answer::Image(resolved.digest),
+                Ok(Err(error)) if is_absent(&error, reference) => return Answer::Absent,
+                Ok(Err(error @ RegistryError::Denied { .. })) => return Answer::Denied(error),
+                Ok(Err(error)) => return Answer::Outage(chain(&error)),
                 Err(_) => {
-                    self.registry_answers().unresponsive.insert(registry.to_owned(), Instant::now());
+                    self.unresponsive.lock().insert(registry.to_owned(), Instant::now());
                 }
             }
         }
-        Err(format!("registry {registry} does not respond"))
+        Answer::Outage(format!("registry {registry} does not respond"))
     }
 
     /// Returns the registry's last digest for a name, unless the name was retagged in the cluster since then or no
     /// node has that image.
-    pub(super) fn last_answer(&self, reference: &Reference, known: Digest) -> Option<Digest> {
-        let (then, answer) = match self.newest(reference) {
-            Some(newest) => (known, newest.in_registry?),
-            None => self.registry_answers().answers.get(reference).copied()?,
-        };
+    fn last_answer(&self, reference: &Reference) -> Option<Digest> {
+        let answer = self.newest(reference)?.in_registry?;
         let is_available = self.store.resolve(&answer.to_string()).is_some() || self.is_on_peer(&answer);
-        (then == known && is_available).then_some(answer)
+        is_available.then_some(answer)
     }
+}
 
-    fn registry_answers(&self) -> MutexGuard<'_, RegistryAnswers> {
-        self.registry_answers.lock()
-    }
+/// Returns the digests to which the versions of all services have pinned a name.
+pub(super) fn in_services(views: &Views, reference: &Reference) -> impl Iterator<Item = Digest> {
+    let specs = views
+        .services
+        .iter()
+        .flat_map(|service| std::iter::once(&service.spec).chain(service.history.iter().map(|kept| &kept.spec)));
+
+    specs.filter_map(move |spec| {
+        let ImageRef { reference: name, digest } = &spec.task.image;
+        let name: Reference = name.parse().ok()?;
+        let digest: Digest = digest.as_ref()?.parse().ok()?;
+        reference.digest().map_or_else(|| name == *reference, |wanted| wanted == digest).then_some(digest)
+    })
 }
 
 /// Resolves a name among `images`. If the managers disagree, the digest that most managers have wins.
@@ -257,7 +279,12 @@ mod tests {
     use super::*;
     use crate::testing::archive::named;
 
-    /// Starts a plain HTTP registry with one image, `app`, and returns its address.
+    const OLD: &str = r#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","layers":[],
+        "config":{"mediaType":"application/vnd.oci.image.config.v1+json","size":2,
+        "digest":"sha256:44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a"}}"#;
+
+    /// Starts a plain HTTP registry and returns its address. The tags of `app` and `moved` refer to `digest`, `moved`
+    /// also has the manifest [`OLD`], and `private` needs a login.
     fn registry(digest: Digest) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -266,11 +293,19 @@ mod tests {
                 let mut asked = [0; 4096];
                 let read = stream.read(&mut asked).unwrap_or_default();
                 let asked = String::from_utf8_lossy(&asked[..read]);
-                let status = if asked.contains("/app/") { "200 OK" } else { "404 Not Found" };
+                let is_head = asked.starts_with("HEAD");
+                let status = match asked.split('/').nth(2) {
+                    Some("app") if is_head => "200 OK",
+                    Some("moved") => "200 OK",
+                    Some("private") => "403 Forbidden",
+                    _ => "404 Not Found",
+                };
+
                 // TLS handshakes get no response.
-                if asked.starts_with("HEAD") {
+                if is_head || asked.starts_with("GET") {
+                    let (digest, body) = if is_head { (digest, "") } else { (Digest::of(OLD.as_bytes()), OLD) };
                     let head = format!("HTTP/1.1 {status}\r\ndocker-content-digest: {digest}\r\n");
-                    let _ = write!(stream, "{head}content-length: 0\r\nconnection: close\r\n\r\n");
+                    let _ = write!(stream, "{head}content-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
                 }
             }
         });
@@ -292,25 +327,84 @@ mod tests {
     }
 
     async fn find(images: &Images, name: &str) -> (Digest, Option<String>) {
-        images.find(&name.parse().unwrap(), None).await.unwrap()
+        images.find(&name.parse().unwrap(), None, Lookup::Registry).await.unwrap()
+    }
+
+    async fn error_of(images: &Images, name: &str) -> String {
+        images.find(&name.parse().unwrap(), None, Lookup::Registry).await.unwrap_err().to_string()
+    }
+
+    /// Returns views in which this node has recorded `digest` for `name`.
+    fn with_record(images: &Images, name: &str, digest: Digest, origin: Origin) -> Views {
+        let in_registry = ImageTag::new(name.to_owned(), digest.to_string(), origin).in_registry;
+        Views { image_tags: recorded(images.own, name, digest, in_registry), ..views(0, &[]) }
+    }
+
+    fn show(images: &mut Images, views: Views) {
+        images.views = watch::channel(Arc::new(views)).1;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn registry_wins_over_local_name() {
-        let moved = Digest::of(b"pushed since");
-        let at = registry(moved);
-        let names = [format!("{at}/app:1"), format!("{at}/mine:1"), "127.0.0.1:9/app:1".to_owned()];
-        let (images, digests, _node) = loaded(&names.each_ref().map(String::as_str)).await;
+    async fn origin_decides_between_cluster_and_registry() {
+        let moved = Digest::of(b"moved");
+        let name = format!("{}/app:1", registry(moved));
+        let (mut images, digests, _node) = loaded(&[&name]).await;
 
-        let (found, warning) = find(&images, &names[0]).await;
-        assert_eq!(found, moved);
-        assert!(warning.unwrap().contains("differs from the image in this cluster"));
+        for (origin, expected) in [(Origin::Cluster, digests[0]), (Origin::Registry, moved)] {
+            let views = with_record(&images, &name, digests[0], origin);
+            show(&mut images, views);
+            assert_eq!(find(&images, &name).await, (expected, None), "{origin:?}");
 
-        assert_eq!(find(&images, &names[1]).await, (digests[1], None), "the registry does not have it");
+            let unresolved = images.find(&name.parse().unwrap(), None, Lookup::ClusterFirst).await.unwrap();
+            assert_eq!(unresolved, (digests[0], None), "{origin:?}");
+        }
+    }
 
-        let (found, warning) = find(&images, &names[2]).await;
-        assert_eq!(found, digests[2]);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn image_of_unknown_origin_is_replaced_only_if_its_registry_has_it() {
+        let moved = Digest::of(b"moved");
+        let address = registry(moved);
+        let name = format!("{address}/app:1");
+        let (mut images, digests, _node) = loaded(&[&name]).await;
+        assert!(error_of(&images, &name).await.contains(&format!("shoal image pull {name}")), "without a record");
+
+        let views = with_record(&images, &name, digests[0], Origin::Unknown);
+        show(&mut images, views);
+        assert!(error_of(&images, &name).await.contains(&format!("shoal image tag {name} {name}")));
+
+        let name = format!("{address}/moved:1");
+        let old = Digest::of(OLD.as_bytes());
+        let mut views = with_record(&images, &name, old, Origin::Unknown);
+        views.images = Arc::new([(format!("{name}@{old}"), [views.members[2].id].into())].into());
+        show(&mut images, views);
+        assert_eq!(find(&images, &name).await, (moved, None));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cluster_stands_in_for_an_outage_but_not_for_a_login() {
+        let address = registry(Digest::of(b"moved"));
+        let names = [format!("{address}/gone:1"), "127.0.0.1:9/app:1".to_owned(), format!("{address}/private:1")];
+        let (mut images, digests, _node) = loaded(&names.each_ref().map(String::as_str)).await;
+        assert_eq!(find(&images, &names[0]).await, (digests[0], None), "the registry does not have it");
+
+        let (found, warning) = find(&images, &names[1]).await;
+        assert_eq!(found, digests[1]);
         assert!(warning.unwrap().contains("cannot reach registry 127.0.0.1:9"));
+
+        let views = with_record(&images, &names[2], digests[2], Origin::Registry);
+        show(&mut images, views);
+        assert!(error_of(&images, &names[2]).await.contains("--no-resolve-image"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn own_image_of_a_service_outlives_its_tag() {
+        let name = format!("{}/app:1", registry(Digest::of(b"stranger")));
+        let (mut images, digests, _node) = loaded(&["other:1"]).await;
+        let mut views = with_record(&images, &name, digests[0], Origin::Cluster);
+        views.services[0].spec.task.image = ImageRef { reference: name.clone(), digest: Some(digests[0].to_string()) };
+        show(&mut images, views);
+
+        assert_eq!(find(&images, &name).await, (digests[0], None));
     }
 
     /// Otherwise two workers could outvote the manager, and a single worker could define an unknown name.
@@ -337,10 +431,14 @@ mod tests {
         Arc::make_mut(&mut views.images).retain(|image, _| image.ends_with(&wrong.to_string()));
         images.views = watch::channel(Arc::new(views)).1;
         assert_eq!(images.resolve(name), None);
-        let error = images.find(&name.parse().unwrap(), None).await.unwrap_err().to_string();
+        let error = error_of(&images, name).await;
         assert!(error.starts_with("image 127.0.0.1:9/web:1 is on n2, n3 only, and workers are not trusted"), "{error}");
         let by_digest = format!("{name}@{wrong}").parse().unwrap();
-        assert_eq!(images.find(&by_digest, None).await.unwrap(), (wrong, None), "an explicit digest is accepted");
+        assert_eq!(
+            images.find(&by_digest, None, Lookup::Registry).await.unwrap(),
+            (wrong, None),
+            "an explicit digest is accepted"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -367,7 +465,7 @@ mod tests {
         let (found, warning) = find(&images, name).await;
         assert_eq!(found, digest);
         assert!(warning.as_ref().unwrap().contains("is on no node that is up"), "{warning:?}");
-        assert!(images.find(&"127.0.0.1:9/never:1".parse().unwrap(), None).await.is_err());
+        assert!(images.find(&"127.0.0.1:9/never:1".parse().unwrap(), None, Lookup::Registry).await.is_err());
 
         images.views = before;
         let failed = Arc::new(images).ensure(name, Some(&digest.to_string())).await.unwrap_err().to_string();
@@ -375,9 +473,8 @@ mod tests {
     }
 
     /// Returns the tags after `author` has recorded `digest` for `name`.
-    fn recorded(author: NodeId, name: &str, digest: Digest, in_registry: Option<Digest>) -> ImageTags {
+    fn recorded(author: NodeId, name: &str, digest: Digest, in_registry: Option<String>) -> ImageTags {
         let mut intent = Intent::new(Actor { node: author, epoch: 1 }, HashSigner::manager());
-        let in_registry = in_registry.map(|digest| digest.to_string());
         intent.write_image_tag(1, &ImageTag { reference: name.to_owned(), digest: digest.to_string(), in_registry });
         intent.image_tags().clone()
     }
@@ -392,9 +489,8 @@ mod tests {
         views.images = Arc::new([(format!("{name}@{newest}"), [author].into())].into());
 
         images.views = watch::channel(Arc::new(views.clone())).1;
-        let (found, warning) = find(&images, name).await;
-        assert_eq!(found, digests[0]);
-        assert!(warning.as_ref().unwrap().contains("is on n3, and it may be newer"), "without a record: {warning:?}");
+        let error = error_of(&images, name).await;
+        assert!(error.contains("is on n3, and it may be newer"), "without a record: {error}");
 
         views.image_tags = recorded(author, name, newest, None);
         images.views = watch::channel(Arc::new(views.clone())).1;
@@ -403,11 +499,11 @@ mod tests {
         Arc::make_mut(&mut views.images).clear();
         views.members[2].state = MemberState::Down;
         images.views = watch::channel(Arc::new(views.clone())).1;
-        let error = images.find(&name.parse().unwrap(), None).await.unwrap_err().to_string();
+        let error = error_of(&images, name).await;
         assert!(error.contains("on n3, and it is on no node that is up"), "{error}");
         assert!(error.ends_with(&format!("{name}@{}", digests[0])), "{error}");
 
-        views.image_tags = recorded(author, name, digests[0], Some(digests[1]));
+        views.image_tags = recorded(author, name, digests[0], Some(digests[1].to_string()));
         images.views = watch::channel(Arc::new(views)).1;
         assert_eq!(find(&images, name).await.0, digests[1], "another manager has seen this digest in the registry");
     }
@@ -426,16 +522,11 @@ mod tests {
     async fn silent_registry_times_out_only_once() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let name = format!("{}/app:1", listener.local_addr().unwrap());
-        let (images, digests, _node) = loaded(&[&name, "newer:1", "by-hand:1"]).await;
-        let reference: Reference = name.parse().unwrap();
-        // Simulate an earlier response from the registry.
-        images.registry_answers().answers.insert(reference.clone(), (digests[0], digests[1]));
-
-        assert_eq!(find(&images, &name).await.0, digests[1]);
+        let (images, digests, _node) = loaded(&[&name]).await;
+        assert_eq!(find(&images, &name).await.0, digests[0]);
 
         let started = Instant::now();
-        images.store.tag(&digests[2], reference).unwrap();
-        assert_eq!(find(&images, &name).await.0, digests[2]);
+        assert_eq!(find(&images, &name).await.0, digests[0]);
         assert!(started.elapsed() < REGISTRY_TIMEOUT);
     }
 }

@@ -13,6 +13,14 @@ use super::{ImageError, Images};
 /// A resolved digest and an optional warning for the user.
 pub type Found = (Digest, Option<String>);
 
+/// Where to look up a name that follows a registry. The cluster's own images never need a registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    Registry,
+    /// Asks the registry only if no node has the image, as for `--no-resolve-image`.
+    ClusterFirst,
+}
+
 /// The maximum number of tags that one request pulls.
 const TAGS_MAX: usize = 500;
 
@@ -27,8 +35,16 @@ pub struct Pulled {
 
 /// Resolves and fetches images from other nodes and from registries. Implementations apply their own timeouts.
 pub trait Sources: Send + Sync {
-    /// Resolves a name at its registry, or else from the managers' images, with a warning if the result may be stale.
-    fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>>;
+    /// Resolves a name to the cluster's image or to its registry's, with a warning if the result may be stale.
+    fn find(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+        lookup: Lookup,
+    ) -> BoxFuture<'static, Result<Found, PullError>>;
+
+    /// Gives this node the image that was built, loaded or tagged in the cluster under a name, if there is one.
+    fn fetch_own(&self, reference: Reference) -> BoxFuture<'static, Result<(), PullError>>;
 
     /// Returns the architecture of a pinned image, if it runs on only one.
     fn architecture(
@@ -67,9 +83,9 @@ pub enum PullError {
     /// Only workers have the image, and workers are not trusted to resolve names.
     #[error("{0}")]
     AtWorkers(String),
-    /// Only an older image with this name is available.
+    /// The name could refer to several images, and the user must choose.
     #[error("{0}")]
-    Outdated(String),
+    Undecided(String),
     /// The registry requires credentials or rejected them.
     #[error("{0}")]
     Denied(String),
@@ -98,9 +114,19 @@ impl Sources for ImageSources {
         Box::pin(async move { super::copies::copy(&images, &views, digest).await.map_err(PullError::Failed) })
     }
 
-    fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
+    fn find(
+        &self,
+        reference: Reference,
+        login: Option<Login>,
+        lookup: Lookup,
+    ) -> BoxFuture<'static, Result<Found, PullError>> {
         let images = Arc::clone(&self.0);
-        Box::pin(async move { images.find(&reference, login.as_ref()).await.map_err(image_error) })
+        Box::pin(async move { images.find(&reference, login.as_ref(), lookup).await.map_err(image_error) })
+    }
+
+    fn fetch_own(&self, reference: Reference) -> BoxFuture<'static, Result<(), PullError>> {
+        let images = Arc::clone(&self.0);
+        Box::pin(async move { images.fetch_own(&reference).await.map_err(image_error) })
     }
 
     fn pull(
@@ -144,7 +170,10 @@ fn image_error(error: ImageError) -> PullError {
     match error {
         ImageError::Registry(error) => api_error(&error),
         ImageError::AtWorkers { .. } => PullError::AtWorkers(error.to_string()),
-        ImageError::Outdated { .. } => PullError::Outdated(error.to_string()),
+        ImageError::Outdated { .. } | ImageError::Ambiguous { .. } | ImageError::UnknownOrigin(_) => {
+            PullError::Undecided(error.to_string())
+        }
+        ImageError::Refused { .. } => PullError::Denied(error.to_string()),
         ImageError::NoSource { .. }
         | ImageError::Away { .. }
         | ImageError::Unknown(_)

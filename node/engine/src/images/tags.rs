@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::intent::model::image_tag::ImageTag;
+use shoal_cluster::intent::model::image_tag::{ImageTag, Origin};
 use shoal_cluster::{Command, NodeId, Views};
-use shoal_images::{Digest, Reference};
+use shoal_images::progress::Progress;
+use shoal_images::{Digest, ImageHold, Reference};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::names::{named, names_of};
+use super::names::{in_services, named, names_of};
 use super::{ImageError, Images, blocking};
 use crate::driver::commands::{self, ApplyError, CommandRequest};
 
@@ -29,27 +30,27 @@ pub struct TagWriter {
 
 impl TagWriter {
     /// Makes an image the newest one with this name. Does nothing on a worker.
-    pub async fn record(&self, reference: &Reference, digest: Digest) -> Result<(), ImageError> {
-        self.write(reference, digest, None).await
+    pub async fn record(&self, reference: &Reference, digest: Digest, origin: Origin) -> Result<(), ImageError> {
+        self.write(reference, ImageTag::new(reference.to_string(), digest.to_string(), origin)).await
     }
 
-    async fn write(
-        &self,
-        reference: &Reference,
-        digest: Digest,
-        in_registry: Option<Digest>,
-    ) -> Result<(), ImageError> {
+    /// Lets a tag follow its registry after a push, unless the cluster has a newer image than the pushed one.
+    pub async fn record_push(&self, reference: &Reference, digest: Digest) -> Result<(), ImageError> {
+        let views = caught_up(&self.views).await;
+        let recorded = views.image_tags.get(&reference.to_string());
+        if recorded.is_some_and(|recorded| recorded.tag.digest != digest.to_string()) {
+            return Ok(());
+        }
+        self.record(reference, digest, Origin::Registry).await
+    }
+
+    async fn write(&self, reference: &Reference, tag: ImageTag) -> Result<(), ImageError> {
         // A write wins over every write that its node knows, whatever the clocks say.
         let views = caught_up(&self.views).await;
         if reference.digest().is_some() || !views.is_manager(&self.own) {
             return Ok(());
         }
 
-        let tag = ImageTag {
-            reference: reference.to_string(),
-            digest: digest.to_string(),
-            in_registry: in_registry.map(|digest| digest.to_string()),
-        };
         match commands::apply(&self.commands, Command::TagImage(tag)).await {
             // A node that is not in a cluster has no driver.
             Ok(_) | Err(ApplyError::Stopping) => Ok(()),
@@ -70,26 +71,63 @@ pub(super) async fn caught_up(views: &watch::Receiver<Arc<Views>>) -> Arc<Views>
 pub(super) struct Newest {
     pub(super) digest: Digest,
     pub(super) in_registry: Option<Digest>,
+    origin: Origin,
     author: NodeId,
 }
 
 impl Images {
-    /// Returns the record of a tag. A record no longer applies once the tag has been removed from all managers.
+    /// Returns the record of a tag. A record no longer applies once the tag has been removed from all managers, unless
+    /// it protects a service's image from the registry.
     pub(super) fn newest(&self, reference: &Reference) -> Option<Newest> {
         let views = self.views.borrow().clone();
         let recorded = views.image_tags.get(&reference.to_string())?;
+
+        let digest = recorded.tag.digest.parse().ok()?;
+        let origin = recorded.tag.origin();
 
         // After a restart, this node has no report of the nodes that are down.
         let is_author_away = views.is_manager(&recorded.author) && !is_up(&views, &recorded.author);
         let exists = is_author_away
             || self.by_name(&views, reference).is_some()
-            || named(&views, &views.images_away, reference).is_some();
+            || named(&views, &views.images_away, reference).is_some()
+            || (origin == Origin::Cluster && in_services(&views, reference).any(|used| used == digest));
 
         exists.then_some(Newest {
-            digest: recorded.tag.digest.parse().ok()?,
+            digest,
+            origin,
             in_registry: recorded.tag.in_registry.as_ref().and_then(|digest| digest.parse().ok()),
             author: recorded.author,
         })
+    }
+
+    /// Returns where the image with this name came from.
+    pub(super) fn origin(&self, reference: &Reference) -> Origin {
+        self.newest(reference).map_or_default(|newest| newest.origin)
+    }
+
+    /// Gives this node the cluster's own image with this name, if there is one. A worker keeps its own tags.
+    pub(super) async fn fetch_own(self: &Arc<Self>, reference: &Reference) -> Result<(), ImageError> {
+        self.await_tag(reference).await;
+        let Some(Newest { digest, origin: Origin::Cluster, .. }) = self.newest(reference) else { return Ok(()) };
+
+        let name = reference.to_string();
+        let is_manager = self.views.borrow().is_manager(&self.own);
+        let current = self.store.resolve(&name);
+        if current.is_some() && (!is_manager || current == self.store.resolve(&digest.to_string())) {
+            return Ok(());
+        }
+        self.check_newest(reference)?;
+
+        let _held = ImageHold::new(&self.store, digest);
+        let fetch_lock = self.fetch_lock(digest);
+        let _one_at_a_time = fetch_lock.lock().await;
+        self.fetch(&digest, &name, None, &(Arc::new(|_| {}) as Arc<Progress>)).await?;
+
+        let store = Arc::clone(&self.store);
+        let reference = reference.clone();
+        blocking(move || store.tag(&digest, reference)).await?;
+        self.changed();
+        Ok(())
     }
 
     /// Waits until the views are recent enough to resolve a tag. A record can arrive before the report of its image.
@@ -115,8 +153,8 @@ impl Images {
         Err(ImageError::Outdated { image: reference.to_string(), author, place, older })
     }
 
-    /// Returns a warning if the managers have different images under a name and no record says which is the newest.
-    pub(super) fn describe_ambiguous(&self, reference: &Reference, used: Digest) -> Option<String> {
+    /// Returns an error if the managers have different images under a name and no record says which is the newest.
+    pub(super) fn check_unambiguous(&self, reference: &Reference, used: Digest) -> Result<(), ImageError> {
         let views = self.views.borrow().clone();
         let prefix = format!("{reference}@");
         let managers_with = |wanted: bool| -> BTreeSet<&NodeId> {
@@ -128,21 +166,26 @@ impl Images {
 
         // A node lists a multi-platform image under several digests.
         let others = &managers_with(false) - &managers_with(true);
-        (!others.is_empty() && self.newest(reference).is_none()).then(|| {
-            format!(
-                "a different image named {reference} is on {}, and it may be newer: run `shoal image load` or \
-                 `shoal image pull` on this node to be sure",
-                names_of(&views, others)
-            )
-        })
+        if others.is_empty() || reference.digest().is_some() || self.newest(reference).is_some() {
+            return Ok(());
+        }
+        Err(ImageError::Ambiguous { image: reference.to_string(), others: names_of(&views, others) })
     }
 
-    /// Records the registry's digest for a name if it has changed, so that all managers can fall back to it.
+    /// Records that a name follows its registry, and the registry's digest, so that all managers can fall back to it.
     pub(super) async fn record_answer(&self, reference: &Reference, known: Digest, answer: Digest) {
-        let in_registry = (answer != known).then_some(answer);
+        let tag = ImageTag {
+            reference: reference.to_string(),
+            digest: known.to_string(),
+            in_registry: Some(answer.to_string()),
+        };
+        let is_recorded = self.views.borrow().image_tags.get(&tag.reference).is_some_and(|last| last.tag == tag);
+
+        // The name may have been given to another image while the registry was answering.
         if let Some(writer) = &self.tag_writer
-            && self.newest(reference).and_then(|newest| newest.in_registry) != in_registry
-            && let Err(error) = writer.write(reference, known, in_registry).await
+            && !is_recorded
+            && self.origin(reference) != Origin::Cluster
+            && let Err(error) = writer.write(reference, tag).await
         {
             tracing::warn!(%error, "cannot record the answer of a registry");
         }

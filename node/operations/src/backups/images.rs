@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::image_tag::Origin;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_engine::images::TagWriter;
 use shoal_images::{Digest, ImageHold, ImageStore, Reference};
@@ -29,6 +30,8 @@ pub(super) struct SavedImage {
     pub(super) digest: Digest,
     /// The tag, unless it referred to another image at the time of the backup.
     tag: Option<String>,
+    #[serde(default)]
+    origin: Origin,
 }
 
 pub(super) struct Collected {
@@ -48,7 +51,9 @@ pub(super) async fn collect(node: &BackupAccess, views: &Views, used: Vec<ImageR
     let mut omissions = Vec::new();
 
     for (text, image) in used {
-        let tagged = views.image_tags.get(&image.reference).and_then(|recorded| recorded.tag.digest.parse().ok());
+        let recorded = views.image_tags.get(&image.reference);
+        let origin = recorded.map_or_default(|recorded| recorded.tag.origin());
+        let tagged = recorded.and_then(|recorded| recorded.tag.digest.parse().ok());
         let pinned = image.digest.as_ref().and_then(|digest| digest.parse().ok());
         let Some(digest) = pinned.or(tagged).or_else(|| node.images.resolve(&image.reference)) else { continue };
         holds.push(ImageHold::new(&node.images, digest));
@@ -56,7 +61,7 @@ pub(super) async fn collect(node: &BackupAccess, views: &Views, used: Vec<ImageR
         match node.sources.copy(digest).await {
             Ok(()) => {
                 let tag = tagged.is_none_or(|tagged| tagged == digest).then_some(image.reference);
-                images.push(SavedImage { digest, tag });
+                images.push(SavedImage { digest, tag, origin });
             }
             Err(error) => {
                 if may_be_on_a_node(views, digest) && !is_in_registry(node, &text).await {
@@ -95,8 +100,10 @@ pub(super) async fn restore(node: &BackupAccess, images: &[SavedImage], archive:
 
         tokio::task::block_in_place(|| node.images.register(image.digest, name.clone()))?;
         node.images_changed.notify_one();
-        if let Some(name) = name {
-            tags.record(&name, image.digest).await?;
+        if let Some(name) = name
+            && cluster.views().image_tags.get(&name.to_string()).is_none()
+        {
+            tags.record(&name, image.digest, image.origin).await?;
         }
     }
     Ok(())

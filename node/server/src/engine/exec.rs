@@ -32,8 +32,8 @@ use crate::http::error::ApiError;
 use crate::http::json::IdResponse;
 use crate::http::params::{Params, Segment};
 use crate::http::trace;
+use crate::images::ImageAccess;
 use crate::images::distribution::pin;
-use crate::images::{ImageAccess, login};
 use host::ExecHost;
 use instances::Instance;
 
@@ -103,7 +103,7 @@ pub(crate) async fn create_debug(
     // Any version of the tools will do, so a registry that is down must not delay the command.
     let image = match images.images.resolve(text) {
         Some(digest) => ImageRef { digest: Some(images.images.index_of(&digest).to_string()), ..image },
-        None => pin(&images, image, None, login(&headers)?).await?.0,
+        None => pin(&images, image, None, &headers).await?.0,
     };
     create_in(&node, ExecHost::Debug { on, task, image }, body)
 }

@@ -142,6 +142,9 @@ impl Job {
 
     /// Returns a local image, or fetches it from its registry or from other nodes.
     async fn base_image(&self, name: &str) -> Result<Image, ApiError> {
+        if !self.request.pull {
+            super::pull::fetch_own(&self.node, name).await?;
+        }
         if let Ok(image) = find(&self.node.images, name).await {
             let is_tag = name.parse().is_ok_and(|reference| image.references.contains(&reference));
             if !(self.request.pull && is_tag) {

@@ -1,4 +1,4 @@
-//! Resolves image names to digests. If the registry is unavailable, the images on the nodes are used instead.
+//! Resolves image names to digests, for clients and for the specs of services.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,10 +6,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
+use axum::http::header::USER_AGENT;
 use bollard::models::{DistributionInspect, OciDescriptor};
+use shoal_api::services::NO_RESOLVE_IMAGE_HEADER;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_engine::container::signed;
-use shoal_engine::images::sources::{Found, PullError};
+use shoal_engine::images::sources::{Found, Lookup, PullError};
 use shoal_images::registry::Login;
 use shoal_images::{Digest, Reference};
 use shoal_operations::access::Permissions;
@@ -45,7 +47,7 @@ pub(crate) async fn inspect(
     let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
     let (digest, warning) = match reference.digest().filter(|digest| is_known(&node, *digest)) {
         Some(digest) => (digest, None),
-        None => find(&node, name, reference, login(&headers)?).await?,
+        None => find(&node, name, reference, login(&headers)?, requested_lookup(&headers)).await?,
     };
 
     let descriptor = OciDescriptor {
@@ -66,8 +68,9 @@ pub(crate) async fn pin(
     node: &ImageAccess,
     image: ImageRef,
     current: Option<&ImageRef>,
-    login: Option<Login>,
+    headers: &HeaderMap,
 ) -> Result<(ImageRef, Option<String>), ApiError> {
+    let login = login(headers)?;
     let unchanged = current.is_some_and(|current| image.digest.is_some() && current.digest == image.digest);
     if unchanged {
         return Ok((image, None));
@@ -83,15 +86,30 @@ pub(crate) async fn pin(
 
     let text = image_text(&image);
     let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
-    let (digest, mut warning) = find(node, &text, reference.clone(), login.clone()).await?;
+    // Docker's CLI sends a name without a digest only after `--no-resolve-image`, or after its own lookup has failed.
+    let is_docker_cli = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Docker-Client/"));
+    let lookup = if is_docker_cli { Lookup::ClusterFirst } else { requested_lookup(headers) };
+    let (digest, warning) = find(node, &text, reference.clone(), login.clone(), lookup).await?;
     access::check_use(node, &permissions, &image.reference, digest, login.as_ref()).await?;
+
+    // A result with a warning is not from the registry, and a pull would replace the cluster's image.
     if login.is_some()
+        && warning.is_none()
         && !is_known(node, digest)
-        && let Err(error) = begin_pull(node, reference, login).await
+        && let Err(error) = begin_pull(node, reference.clone(), login).await
+        // The other nodes may not need the credentials.
+        && node.sources.registries().check_readable(&reference, digest, None).await.is_err()
     {
-        warning.get_or_insert(format!("cannot pull {text} with your credentials: {error}"));
+        return Err(ApiError::Unavailable(format!(
+            "cannot pull {text} with your credentials, which only this node has ({error}): run `shoal image pull \
+             {text}` on a node that can run the image, and try again"
+        )));
     }
     Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
+}
+
+fn requested_lookup(headers: &HeaderMap) -> Lookup {
+    if headers.contains_key(NO_RESOLVE_IMAGE_HEADER) { Lookup::ClusterFirst } else { Lookup::Registry }
 }
 
 /// Starts pulling an image with the operator's credentials, and returns once the layers are being fetched.
@@ -117,15 +135,21 @@ async fn begin_pull(node: &ImageAccess, reference: Reference, login: Option<Logi
 }
 
 /// Resolves a name to a manifest or index.
-async fn find(node: &ImageAccess, name: &str, reference: Reference, login: Option<Login>) -> Result<Found, ApiError> {
+async fn find(
+    node: &ImageAccess,
+    name: &str,
+    reference: Reference,
+    login: Option<Login>,
+    lookup: Lookup,
+) -> Result<Found, ApiError> {
     let is_name = !name.starts_with("sha256:") && node.images.resolve(&reference.to_string()).is_some();
     // A local match that is not a name is an image ID, which a registry cannot resolve.
     if let Some(digest) = node.images.resolve(name).filter(|_| !is_name) {
         return Ok((node.images.index_of(&digest), None));
     }
 
-    node.sources.find(reference, login).await.map_err(|error| match error {
-        PullError::Denied(_) | PullError::AtWorkers(_) | PullError::Outdated(_) => ApiError::from(error),
+    node.sources.find(reference, login, lookup).await.map_err(|error| match error {
+        PullError::Denied(_) | PullError::AtWorkers(_) | PullError::Undecided(_) => ApiError::from(error),
         PullError::NotFound(why) | PullError::Failed(why) => nowhere(name, &why),
     })
 }

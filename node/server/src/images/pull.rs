@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use axum::response::Response;
-use shoal_engine::images::sources::{PullError, Pulled};
+use shoal_engine::images::sources::{Lookup, PullError, Pulled};
 use shoal_images::Reference;
 use shoal_images::progress::{Progress, Step};
 use shoal_images::registry::Login;
@@ -114,12 +114,25 @@ pub(super) async fn base_image(
 ) -> Result<Pulled, ApiError> {
     match node.sources.pull(reference.clone(), login.clone(), Arc::clone(&progress)).await {
         Err(error) if !fresh && reference.digest().is_none() => {
-            let (digest, warning) = node.sources.find(reference.clone(), login.clone()).await.map_err(|_| error)?;
+            let (digest, warning) =
+                node.sources.find(reference.clone(), login.clone(), Lookup::Registry).await.map_err(|_| error)?;
             let pinned = super::parse_name(&format!("{reference}@{digest}"))?;
             Ok(Pulled { warning, ..node.sources.pull(pinned, login, progress).await? })
         }
         pulled => Ok(pulled?),
     }
+}
+
+/// Gives this node the cluster's own image with this name, so that a registry's image is not pulled in its place.
+pub(super) async fn fetch_own(node: &ImageAccess, name: &str) -> Result<(), ApiError> {
+    // An invalid name is reported by the lookup that follows.
+    let Ok(reference) = name.parse() else { return Ok(()) };
+    Ok(node.sources.fetch_own(reference).await?)
+}
+
+/// Like [`fetch_own`], but keeps an image that this node has. Clients pull an image that a new container lacks.
+pub(crate) async fn fetch_own_if_missing(node: &ImageAccess, name: &str) -> Result<(), ApiError> {
+    if node.images.resolve(name).is_some() { Ok(()) } else { fetch_own(node, name).await }
 }
 
 fn refusal(reference: &Reference, error: PullError) -> ApiError {
@@ -138,7 +151,7 @@ impl From<PullError> for ApiError {
         match error {
             PullError::NotFound(text) | PullError::AtWorkers(text) => Self::NotFound(text),
             PullError::Denied(text) => Self::Denied(text),
-            PullError::Outdated(text) => Self::Conflict(text),
+            PullError::Undecided(text) => Self::Conflict(text),
             PullError::Failed(text) => Self::Internal(text),
         }
     }

@@ -70,6 +70,7 @@ async fn push_tag(
 
     let pushed = node.sources.registries().push(&node.images, image.digest, reference, login, &progress).await;
     let Descriptor { digest, size_bytes } = pushed.map_err(|error| ApiError::internal(&error))?;
+    tag::record_push(node, reference, &image.digest).await?;
     node.events.image("push", &reference.to_string());
 
     let tag = reference.tag().unwrap_or_default();

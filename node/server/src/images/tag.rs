@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use shoal_cluster::intent::model::image_tag::Origin;
 use shoal_engine::images::TagWriter;
 use shoal_images::{Digest, Reference};
 
@@ -54,13 +55,19 @@ pub(super) async fn add(node: &ImageAccess, digest: Digest, reference: &Referenc
     Ok(())
 }
 
-/// Makes a local image the one that all managers use for a name.
+/// Makes a local image the one that all managers use for a name, whatever its registry has.
 pub(super) async fn record(node: &ImageAccess, reference: &Reference, digest: &Digest) -> Result<(), ApiError> {
-    let writer = TagWriter {
-        own: node.cluster.about.id,
-        views: node.cluster.views.clone(),
-        commands: node.cluster.commands.clone(),
-    };
     let name = reference.without_digest().unwrap_or_else(|| reference.clone());
-    writer.record(&name, node.images.index_of(digest)).await.map_err(|error| ApiError::internal(&error))
+    let recorded = writer(node).record(&name, node.images.index_of(digest), Origin::Cluster).await;
+    recorded.map_err(|error| ApiError::internal(&error))
+}
+
+/// Lets a name follow the registry to which its image has been pushed, so that a later push by someone else applies.
+pub(super) async fn record_push(node: &ImageAccess, reference: &Reference, digest: &Digest) -> Result<(), ApiError> {
+    let recorded = writer(node).record_push(reference, node.images.index_of(digest)).await;
+    recorded.map_err(|error| ApiError::internal(&error))
+}
+
+fn writer(node: &ImageAccess) -> TagWriter {
+    TagWriter { own: node.cluster.about.id, views: node.cluster.views.clone(), commands: node.cluster.commands.clone() }
 }

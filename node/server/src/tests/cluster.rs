@@ -10,7 +10,7 @@ use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{Command, NodeId, TaskId, TrustCommand, Views};
 use shoal_engine::driver::commands::{ApplyError, CommandRequest};
 use shoal_engine::executor::health::HealthStates;
-use shoal_engine::images::sources::{Found, PullError, Pulled, Sources};
+use shoal_engine::images::sources::{Found, Lookup, PullError, Pulled, Sources};
 use shoal_engine::monitoring::Monitoring;
 use shoal_engine::monitoring::audit::AuditLog;
 use shoal_engine::tasks::TaskRouter;
@@ -164,7 +164,11 @@ impl Sources for FakeSources {
         Registries::new(Default::default()).unwrap()
     }
 
-    fn find(&self, reference: Reference, _: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
+    fn fetch_own(&self, _: Reference) -> BoxFuture<'static, Result<(), PullError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn find(&self, reference: Reference, _: Option<Login>, _: Lookup) -> BoxFuture<'static, Result<Found, PullError>> {
         let found = match self.0.resolve(&reference.to_string()) {
             Some(here) => Ok((here, Some("may be older".to_owned()))),
             None => far(&reference).map(|digest| (digest, None)),
