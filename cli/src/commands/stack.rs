@@ -145,7 +145,7 @@ enum ResolveImage {
     Changed,
     /// Resolve images on every deployment, so that services follow tags that have moved.
     Always,
-    /// Same as `changed`, because a service is always pinned to a digest.
+    /// Like `changed`, but ask the registry only if the cluster has no image with that name.
     Never,
 }
 
@@ -209,6 +209,10 @@ fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
 }
 
 async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let client = &match args.resolve_image {
+        ResolveImage::Never => client.without_resolving_images(),
+        ResolveImage::Always | ResolveImage::Changed => client.clone(),
+    };
     let stack = files::read(&args.sources, args.stack.as_str(), args.build)?;
     for warning in &stack.warnings {
         output.warning_once(warning);

@@ -81,7 +81,7 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
             .await;
     }
 
-    args.compatibility.warn(output);
+    let client = &args.compatibility.apply(client);
     check_removals(&args, client, output).await?;
 
     let uses = args.uses.resolve(client).await?;

@@ -18,6 +18,7 @@ use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
 use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::service::host_access::FORMAT_WITH_HOST_ACCESS;
 use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
@@ -397,6 +398,9 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     }
 
     check_format(ctx, service.format())?;
+    if service.spec.task.gains_host_access(ctx.intent.service(&service.id).map(|previous| &previous.spec.task)) {
+        check_format(ctx, FORMAT_WITH_HOST_ACCESS)?;
+    }
     deployments::record_write(ctx, &service.spec)?;
     volumes::release_unneeded(ctx, &service);
 

@@ -27,6 +27,7 @@ pub mod driver;
 pub mod file;
 pub mod generic;
 pub mod health;
+pub mod host_access;
 pub mod host_network;
 pub mod https;
 pub(crate) mod merge;

@@ -200,7 +200,7 @@ async fn check(
 
     // The image comes last, so that a spec which is rejected above does not wait for a registry.
     let previous_image = previous.map(|previous| &previous.task.image);
-    let (image, image_warning) = pin(images, spec.task.image, previous_image, login(headers)?).await?;
+    let (image, image_warning) = pin(images, spec.task.image, previous_image, headers).await?;
     spec.task.image = image;
     let foreign = super::architecture::record(images, &mut spec, login(headers)?).await;
 

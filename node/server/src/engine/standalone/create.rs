@@ -35,6 +35,7 @@ struct OtherFields {
 /// `POST /containers/create?name=NAME&platform=PLATFORM`
 pub(crate) async fn create(
     State(node): State<ContainerAccess>,
+    State(image_access): State<images::ImageAccess>,
     params: Params,
     headers: HeaderMap,
     Parsed(body): Parsed<Map<String, Value>>,
@@ -44,6 +45,7 @@ pub(crate) async fn create(
         resolve_container(&node, mode)?;
     }
 
+    images::fetch_own_if_missing(&image_access, &request.config.image).await?;
     let image_id = choose_image(&node, &mut request, params.text("platform")).await?;
     let mut warnings = Vec::new();
     // A container that is like a service inherits the labels of that service's tasks.
