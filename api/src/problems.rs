@@ -52,6 +52,8 @@ pub enum ProblemKind {
     RouteFailing,
     /// A node cannot serve a published port or a port of the HTTPS proxy.
     PortClosed,
+    /// A published port is limited to an address that none of the nodes which would open it has.
+    PortAddressMissing,
     /// A host name has no valid certificate.
     HttpsCertificateMissing,
     /// A service refers to a secret, config or network that was removed.
@@ -139,7 +141,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 50] = [
+    pub const ALL: [Self; 51] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -153,6 +155,7 @@ impl ProblemKind {
         Self::PortNotListening,
         Self::RouteFailing,
         Self::PortClosed,
+        Self::PortAddressMissing,
         Self::HttpsCertificateMissing,
         Self::ObjectMissing,
         Self::JobFailed,
@@ -208,6 +211,7 @@ impl ProblemKind {
             Self::PortNotListening => PORT_NOT_LISTENING,
             Self::RouteFailing => "route-failing",
             Self::PortClosed => "port-closed",
+            Self::PortAddressMissing => "port-address-missing",
             Self::HttpsCertificateMissing => "https-certificate-missing",
             Self::ObjectMissing => "object-missing",
             Self::JobFailed => "job-failed",
@@ -256,6 +260,7 @@ impl ProblemKind {
             | Self::CrashLoop
             | Self::PortNotListening
             | Self::RouteFailing
+            | Self::PortAddressMissing
             | Self::ObjectMissing
             | Self::JobFailed
             | Self::PlacementBlocked

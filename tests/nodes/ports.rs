@@ -2,6 +2,7 @@
 //!
 //! These tests need root and share one cluster.
 
+mod addresses;
 mod early_stop;
 mod from_compose;
 mod gpus;
@@ -23,6 +24,7 @@ use anyhow::{Context, Result, ensure};
 use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts, ip};
 use crate::support::{Node, PROGRAM, docker, inside, text, tools, until};
+use addresses::port_opens_only_on_its_address;
 use early_stop::only_unused_tasks_stop_early;
 use from_compose::{compose_guide_works, loopback_port_is_private};
 use gpus::gpus_are_reserved_and_shared;
@@ -51,6 +53,7 @@ const TESTS: &[(&str, Test)] = named_by_function![
     host_port_opens_only_with_task,
     allow_label_filters_clients,
     loopback_port_is_private,
+    port_opens_only_on_its_address,
     compose_guide_works,
     busy_port_opens_once_free,
     port_53_can_be_published,

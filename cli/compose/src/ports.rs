@@ -6,19 +6,13 @@ use std::net::IpAddr;
 use bollard::models::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
 };
-use shoal_cluster::intent::model::service::network::split_port_name;
+use shoal_cluster::intent::model::service::network::{join_port_name, split_port_name};
 use shoal_cluster::limits::PORTS_MAX;
 
 use super::tree::{ComposeError, Located, collect_all, invalid};
 
-/// A parsed value in the short syntax.
-#[derive(Debug)]
-pub struct Short {
-    /// One entry for each port in the range.
-    pub ports: Vec<EndpointPortConfig>,
-    /// The host address, if the value has one that the ports cannot be limited to.
-    pub address: Option<String>,
-}
+/// The error for a host address that cannot be parsed.
+pub const NO_ADDRESS: &str = "is not an IP address: write one such as 192.0.2.1 or [2001:db8::1]";
 
 /// Reads a service's `ports`.
 pub(super) fn read_all(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
@@ -30,26 +24,21 @@ pub(super) fn read_all(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<V
 }
 
 /// Reads one item of a service's `ports`.
-pub(super) fn read(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
+pub(super) fn read(at: &Located<'_>, _: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
     if at.is_map() {
         return Ok(vec![long(at)?]);
     }
-    let text = at.text()?;
-    let Short { ports, address } = short(&text).map_err(|reason| invalid(at, reason))?;
-    if let Some(address) = address {
-        warnings.push(format!("the address {address} of the port {text} is ignored: it is open on all addresses"));
-    }
-    Ok(ports)
+    short(&at.text()?).map_err(|reason| invalid(at, reason))
 }
 
 /// Splits an item of `ports` into one item for each port. Returns `None` unless the item is a valid range.
 pub(super) fn split_range(text: &str) -> Option<Vec<String>> {
-    let Short { ports, address } = short(text).ok()?;
+    let ports = short(text).ok()?;
     if ports.len() < 2 {
         return None;
     }
 
-    let address = address.or_else(|| loopback(&ports[0]).map(|address| address.to_string())).unwrap_or_default();
+    let address = address(&ports[0]).map_or_default(|address| address.to_string());
     let protocol = text.split_once('/').map_or("tcp", |(_, protocol)| protocol);
     let item = |port: &EndpointPortConfig| {
         let published = port.published_port.map_or_default(|number| number.to_string());
@@ -59,7 +48,7 @@ pub(super) fn split_range(text: &str) -> Option<Vec<String>> {
 }
 
 /// Parses `[[ADDRESS:]PUBLISHED[-LAST]:]TARGET[-LAST][/PROTOCOL]`.
-pub fn short(text: &str) -> Result<Short, String> {
+pub fn short(text: &str) -> Result<Vec<EndpointPortConfig>, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = self::protocol(protocol)?;
     let (published, target) = match ports.rsplit_once(':') {
@@ -67,9 +56,10 @@ pub fn short(text: &str) -> Result<Short, String> {
         None => (None, ports),
     };
     let (address, published) = match published.and_then(|published| published.rsplit_once(':')) {
-        Some((address, published)) => (Some(address.to_owned()), Some(published)),
-        None => (None, published),
+        Some((address, published)) => (address, Some(published)),
+        None => ("", published),
     };
+    let address = parse_address(address).ok_or_else(|| format!("{address:?} {NO_ADDRESS}"))?;
 
     let targets = range(target)?;
     let publisheds = published.filter(|published| !is_automatic(published)).map(range).transpose()?;
@@ -90,8 +80,10 @@ pub fn short(text: &str) -> Result<Short, String> {
         ..plain()
     };
     let mut ports: Vec<EndpointPortConfig> = pairs.into_iter().map(port).collect();
-    let address = address.filter(|address| !ports.iter_mut().all(|port| set_address(port, address)));
-    Ok(Short { ports, address })
+    for port in &mut ports {
+        set_address(port, address);
+    }
+    Ok(ports)
 }
 
 /// Returns `true` if the text of a published port lets the cluster choose the port.
@@ -99,23 +91,26 @@ fn is_automatic(published: &str) -> bool {
     matches!(published, "" | "0")
 }
 
-/// Limits a port to a host address. Returns `false` unless that is a loopback address or stands for all addresses.
-fn set_address(port: &mut EndpointPortConfig, text: &str) -> bool {
+/// Parses a host address. An empty text stands for all addresses, like `0.0.0.0`.
+pub fn parse_address(text: &str) -> Option<IpAddr> {
     let text = match text {
         "" => "0.0.0.0",
         "localhost" => "127.0.0.1",
-        text => text.trim_matches(['[', ']']),
+        text => text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text),
     };
-    let Ok(address) = text.parse().map(|address: IpAddr| address.to_canonical()) else { return false };
-
-    if address.is_loopback() {
-        port.name = Some(format!("{}@{address}", port.name.as_deref().unwrap_or_default()));
-    }
-    address.is_loopback() || address.is_unspecified()
+    text.parse().ok().map(|address: IpAddr| address.to_canonical())
 }
 
-/// Returns the loopback address to which a port is limited.
-pub fn loopback(port: &EndpointPortConfig) -> Option<IpAddr> {
+/// Limits a port to a host address, unless that stands for all addresses.
+pub fn set_address(port: &mut EndpointPortConfig, address: IpAddr) {
+    if !address.is_unspecified() {
+        let (name, _) = split_port_name(port.name.as_deref().unwrap_or_default());
+        port.name = Some(join_port_name(name, Some(address)));
+    }
+}
+
+/// Returns the host address to which a port is limited.
+pub fn address(port: &EndpointPortConfig) -> Option<IpAddr> {
     split_port_name(port.name.as_deref()?).1
 }
 
@@ -150,10 +145,10 @@ fn long(at: &Located<'_>) -> Result<EndpointPortConfig, ComposeError> {
         }
     }
 
-    if let Some(at) = at.get("host_ip")
-        && !set_address(&mut port, &at.text()?)
-    {
-        return Err(invalid(&at, "is not supported: use a loopback address such as 127.0.0.1, or remove it"));
+    if let Some(at) = at.get("host_ip") {
+        let text = at.text()?;
+        let address = parse_address(&text).ok_or_else(|| invalid(&at, format!("{text:?} {NO_ADDRESS}")))?;
+        set_address(&mut port, address);
     }
     if port.target_port.is_none() {
         return Err(invalid(at, "expected a key `target`"));

@@ -1,6 +1,7 @@
 //! Translates the keys and values of Docker's JSON to the words that people use. Unknown keys are split into words.
 
 use serde_json::Value;
+use shoal_cluster::intent::model::service::network::split_port_name;
 
 use crate::format;
 
@@ -159,7 +160,14 @@ pub(super) fn take_summary(key: &str, item: &mut Value) -> Option<(String, Strin
                 None | Some(0) => format!("Any port for {target}/{protocol}"),
                 Some(port) => format!("Port {port}/{protocol}"),
             };
-            Some((name, format!("{} to port {target}", take(item, "/PublishMode"))))
+            let stored = take(item, "/Name");
+            let (own_name, address) = split_port_name(&stored);
+            if !own_name.is_empty() {
+                item["Name"] = own_name.into();
+            }
+
+            let address = address.map_or_default(|address| format!(", only on {address}"));
+            Some((name, format!("{} to port {target}{address}", take(item, "/PublishMode"))))
         }
         "Networks" => Some((format!("Network {}", take(item, "/Target")), "attached".to_owned())),
         "Ulimits" => {

@@ -180,7 +180,11 @@ fn has_wrong_task(entry: &Entry, protocol: u8, Loaded { layout, elements, .. }: 
 
     // A translated entry belongs to a published port or to a removed service, unless it leads to the DNS server.
     let port = (protocol, contacted.port());
-    let is_right = || elements.is_ready_behind(port, server) && elements.allows(entry.request.source.ip(), port);
+    let is_right = || {
+        elements.is_ready_behind(port, server)
+            && elements.allows(entry.request.source.ip(), port)
+            && elements.is_on(contacted.ip(), port)
+    };
     (server != contacted).then(|| layout.is_task(server.ip()) && !is_right())
 }
 
@@ -202,6 +206,7 @@ fn is_stale(entry: &Entry, loaded: &Loaded, mut is_own: impl FnMut(IpAddr) -> bo
     // the daemon's proxy sent the first packet.
     [entry.request, entry.reply].iter().any(|Tuple { source, destination }| {
         elements.is_open(source.ip(), (UDP, destination.port()))
+            && elements.is_on(destination.ip(), (UDP, destination.port()))
             && !layout.is_task(source.ip())
             && is_own(destination.ip())
             && !is_own(source.ip())
@@ -243,6 +248,23 @@ mod tests {
             ("198.51.100.7:1", "192.0.2.1:9000", "172.17.0.2:80", false, "another program's translation"),
         ] {
             assert_eq!(is_stale(&entry(client, contacted, server), &loaded, is_own), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn flow_to_another_address_of_a_limited_port_is_stale() {
+        let mut limited = services(&[2]);
+        limited.ports.entry((UDP, 8080)).or_default().address = Some([192, 0, 2, 1].into());
+        let loaded = Loaded::new(layout(), Arc::new(Elements::new(&limited, &block(0))));
+        let is_own = |address| address != IpAddr::from([198, 51, 100, 7]);
+
+        for (contacted, server, expected) in [
+            ("192.0.2.1:8080", "10.64.0.2:80", false),
+            ("203.0.113.1:8080", "10.64.0.2:80", true),
+            // Another program has the port on this address.
+            ("203.0.113.1:8080", "203.0.113.1:8080", false),
+        ] {
+            assert_eq!(is_stale(&entry("198.51.100.7:1", contacted, server), &loaded, is_own), expected, "{contacted}");
         }
     }
 

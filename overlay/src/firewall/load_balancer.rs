@@ -60,6 +60,8 @@ pub(super) struct Elements {
     taken: BTreeSet<u16>,
     /// The networks that may use each restricted port. The daemon checks them, so they are not in the tables.
     allowed: BTreeMap<PublishedPort, Vec<IpNet>>,
+    /// The address of each port that is not open on all addresses.
+    bound: BTreeMap<PublishedPort, IpAddr>,
 }
 
 impl Elements {
@@ -77,6 +79,7 @@ impl Elements {
         }
         for (number, port) in ports {
             elements.allowed.extend(port.allowed.clone().map(|networks| (*number, networks)));
+            elements.bound.extend(port.address.map(|address| (*number, address)));
             for family in [Family::V4, Family::V6] {
                 elements.add_port((family, *number), port, own);
                 elements.add_local_tasks((family, *number), port, own);
@@ -114,6 +117,7 @@ impl Elements {
             ("published", true),
             ("held", port.is_held),
             ("open", is_open),
+            ("limited", port.address.is_some()),
             // The daemon checks the client's address against the allowed networks.
             ("direct", is_open && is_local && protocol == TCP && port.allowed.is_none()),
         ] {
@@ -174,6 +178,11 @@ impl Elements {
         self.allowed.get(&port).is_none_or(|networks| networks.iter().any(|network| network.contains(&client)))
     }
 
+    /// Returns `true` unless a port is limited to another address of the host.
+    pub(super) fn is_on(&self, address: IpAddr, port: PublishedPort) -> bool {
+        self.bound.get(&port).is_none_or(|bound| *bound == address)
+    }
+
     /// Returns `true` if a task's outbound datagrams may leave the host with this source port.
     pub(super) fn may_send_from(&self, task: IpAddr, port: u16) -> bool {
         let is_open = self.ports.contains(&("open", (Family::of(task), (UDP, port))));
@@ -220,13 +229,14 @@ impl Elements {
         let here = [self, earlier].map(|elements| elements.here.iter().filter(|(port, _)| is_udp(port)));
         let ready = [self, earlier].map(|elements| elements.ready_here.iter().filter(|port| is_udp(port)));
         let allowed = [self, earlier].map(|elements| elements.allowed.iter().filter(|(port, _)| port.0 == UDP));
+        let bound = [self, earlier].map(|elements| elements.bound.iter().filter(|(port, _)| port.0 == UDP));
 
         let has_same_tasks = are_equal(here) && are_equal(ready);
         if !has_same_tasks {
             return false;
         }
 
-        let has_same_access = are_equal(allowed) && self.udp_ports().eq(earlier.udp_ports());
+        let has_same_access = are_equal(allowed) && are_equal(bound) && self.udp_ports().eq(earlier.udp_ports());
         // A removed node becomes an external client, whose flows `is_open` selects. A new node makes no flow obsolete.
         has_same_access && self.senders == earlier.senders && earlier.nodes.is_subset(&self.nodes)
     }
@@ -242,7 +252,9 @@ impl Elements {
             let is_same = self.here.get(key) == Some(buckets)
                 && self.ready_here.contains(key) == earlier.ready_here.contains(key);
             let keeps_tasks = is_same || buckets.tasks.iter().all(|task| self.is_ready_behind(port, task.address));
-            keeps_tasks && self.allowed.get(&port) == earlier.allowed.get(&port)
+            keeps_tasks
+                && self.allowed.get(&port) == earlier.allowed.get(&port)
+                && self.bound.get(&port) == earlier.bound.get(&port)
         })
     }
 
@@ -339,6 +351,10 @@ impl Elements {
         for (verb, sender) in set_difference(&self.senders, &next.senders) {
             let key = [Field::Address(sender.ip()), Field::Port(sender.port())];
             changes.push(verb, Family::of(sender.ip()), "senders", &key, Value::None);
+        }
+        for (verb, &(protocol, port), &address) in map_difference(&self.bound, &next.bound) {
+            let key = [Field::Address(address), Field::Protocol(protocol), Field::Port(port)];
+            changes.push(verb, Family::of(address), "bound", &key, Value::None);
         }
         for (verb, &(set, (family, (protocol, port)))) in set_difference(&self.ports, &next.ports) {
             changes.push(verb, family, set, &[Field::Protocol(protocol), Field::Port(port)], Value::None);

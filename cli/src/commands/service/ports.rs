@@ -1,12 +1,16 @@
 //! Parses, edits and formats lists of published ports.
 
+mod removal;
+
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use bollard::models::EndpointPortConfig;
-use shoal_compose::ports::{self, Short};
+use shoal_compose::ports;
 
+use self::removal::Numbers;
+pub(super) use self::removal::{Removal, check_removals};
 use super::fields::Fields;
 
 /// Parses all values of a port option. Each value can use the short or the long syntax.
@@ -23,16 +27,10 @@ pub(super) fn all(flag: &'static str, texts: &[String]) -> anyhow::Result<Vec<En
 }
 
 fn short(flag: &str, text: &str) -> anyhow::Result<Vec<EndpointPortConfig>> {
-    let Short { ports, address } = ports::short(text).map_err(|reason| anyhow::anyhow!("{flag} {text}: {reason}"))?;
-    if let Some(address) = address {
-        anyhow::bail!(
-            "{flag} {text}: a port is open on all addresses, or only on 127.0.0.1: remove the address {address}"
-        );
-    }
-    Ok(ports)
+    ports::short(text).map_err(|reason| anyhow::anyhow!("{flag} {text}: {reason}"))
 }
 
-/// Parses the long syntax, such as `published=8080,target=80,protocol=tcp,mode=ingress`.
+/// Parses the long syntax, such as `published=8080,target=80,protocol=tcp,mode=ingress,host_ip=192.0.2.1`.
 fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
     let fields = Fields::new(flag, text)?;
     let mut port = ports::plain();
@@ -43,6 +41,12 @@ fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
             "published" => port.published_port = Some(ports::number(field.value()?).map_err(error)?),
             "protocol" => port.protocol = Some(ports::protocol(field.value()?).map_err(error)?),
             "mode" => port.publish_mode = Some(ports::mode(field.value()?).map_err(error)?),
+            "host_ip" => {
+                let text = field.value()?;
+                let address =
+                    ports::parse_address(text).ok_or_else(|| error(format!("{text:?} {}", ports::NO_ADDRESS)))?;
+                ports::set_address(&mut port, address);
+            }
             _ => return Err(field.unknown()),
         }
     }
@@ -51,13 +55,11 @@ fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
     Ok(port)
 }
 
-/// Removes the ports that have the target port and protocol of one in `removed`, and then appends `added`.
-pub(super) fn edit(list: &mut Vec<EndpointPortConfig>, added: &[EndpointPortConfig], removed: &[EndpointPortConfig]) {
-    let target = |port: &EndpointPortConfig| (port.target_port, port.protocol.or(ports::plain().protocol));
-    let removed: BTreeSet<_> = removed.iter().map(target).collect();
-    list.retain(|port| !removed.contains(&target(port)));
+/// Removes the ports that one of `removed` names, and then appends `added`.
+pub(super) fn edit(list: &mut Vec<EndpointPortConfig>, added: &[EndpointPortConfig], removed: &[Removal]) {
+    list.retain(|port| !removed.iter().any(|removal| removal.matches(port)));
 
-    let key = |port: &EndpointPortConfig| (target(port), port.published_port, port.publish_mode, port.name.clone());
+    let key = |port: &EndpointPortConfig| (Numbers::of(port), port.publish_mode, port.name.clone());
     let mut known: BTreeSet<_> = list.iter().map(key).collect();
     list.extend(added.iter().filter(|port| known.insert(key(port))).cloned());
 }
@@ -90,7 +92,7 @@ pub(super) fn summary<'a>(ports: impl Iterator<Item = &'a EndpointPortConfig>) -
         let protocol = port.protocol.map_or_default(|protocol| protocol.to_string());
         let published = port.published_port.unwrap_or_default();
         let target = port.target_port.unwrap_or_default();
-        let address = ports::loopback(port);
+        let address = ports::address(port);
 
         match ranges.last_mut() {
             Some(last) if last.address == address && last.is_continued_by(&protocol, published, target) => {
@@ -155,15 +157,18 @@ mod tests {
     }
 
     #[test]
-    fn loopback_address_is_shown() {
+    fn address_is_shown() {
         let list = ["127.0.0.1:80-81:80-81", "0.0.0.0:82:82", "[::1]:83:83"].map(|text| read(text).unwrap()).concat();
         assert_eq!(summary(list.iter()), "127.0.0.1:80-81->80-81/tcp, *:82->82/tcp, [::1]:83->83/tcp");
+
+        let list = ["192.0.2.1:53:53/udp", "published=80,target=80,host_ip=fd00::1"].map(|text| read(text).unwrap());
+        assert_eq!(summary(list.iter().flatten()), "192.0.2.1:53->53/udp, [fd00::1]:80->80/tcp");
     }
 
     #[test]
     fn removing_a_port_splits_its_range() {
         let mut list = read("10000-20000:10000-20000/udp").unwrap();
-        let removed = [read("10001/udp").unwrap(), read("10002").unwrap()].concat();
+        let removed = ["10001/udp", "10002"].map(|text| Removal::parse(text).unwrap());
         edit(&mut list, &read("20000:20000/udp").unwrap(), &removed);
         assert_eq!(summary(list.iter()), "*:10000->10000/udp, *:10002-20000->10002-20000/udp");
     }
@@ -171,7 +176,9 @@ mod tests {
     #[test]
     fn errors_explain_invalid_ports() {
         for (invalid, part) in [
-            ("192.0.2.1:80:80", "remove the address"),
+            ("db.lan:80:80", "not an IP address"),
+            ("192.0.2:80:80", "not an IP address"),
+            ("target=80,host_ip=eth0", "not an IP address"),
             ("0", "not a port"),
             ("8000-8002:80-81", "differ in length"),
             ("80:80/sctp", "tcp or udp"),

@@ -1,5 +1,7 @@
 //! `shoal service update` changes the fields that its flags name and leaves the rest of the spec unchanged.
 
+mod removals;
+
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -10,7 +12,7 @@ use shoal_client::options::Filters;
 
 use super::canary::CanaryArgs;
 use super::flags::SharedArgs;
-use super::given::{GivenFlag, GivenFlags};
+use super::given::GivenFlags;
 use super::mode::{set_concurrent, set_replicas};
 use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::{self, RollbackArgs, RollingArgs};
@@ -82,9 +84,9 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     }
 
     let client = &args.compatibility.apply(client);
-    check_removals(&args, client, output).await?;
-
     let uses = args.uses.resolve(client).await?;
+    removals::check(&args, &uses, client, output).await?;
+
     let is_stuck = is_paused_by_given_up_slot(&args.service, client).await?;
     let service = change(client, output, &args.service, |spec| {
         edit(spec, &args, &uses)?;
@@ -121,32 +123,6 @@ async fn is_paused_by_given_up_slot(name: &str, client: &Client) -> anyhow::Resu
 
     let tasks = client.tasks(&Filters::by("service", service.id.as_deref().unwrap_or(name))).await?;
     Ok(Progress::of(&service, &tasks).needs_forced_update)
-}
-
-/// Warns about each `--…-rm` flag that matches nothing, such as `--publish-rm` with the published port.
-async fn check_removals(args: &ServiceUpdateArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
-    let removals: Vec<&GivenFlag> = args.given.0.iter().filter(|flag| flag.name.ends_with("-rm")).collect();
-    if removals.is_empty() {
-        return Ok(());
-    }
-
-    let current = client.service(&args.service).await?.spec.unwrap_or_default();
-    let unchanged = with_flag(current.clone(), "--quiet", client).await?;
-    for GivenFlag { name, value } in removals {
-        if with_flag(current.clone(), &format!("--{name}={value}"), client).await? == unchanged {
-            let service = &args.service;
-            output.warning(format!("--{name} {value} matches nothing: see `shoal service inspect --pretty {service}`"));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the spec that an update with only this flag would write.
-async fn with_flag(mut spec: ServiceSpec, flag: &str, client: &Client) -> anyhow::Result<ServiceSpec> {
-    let args = ServiceUpdateArgs::try_parse_from(["update", flag, "service"])?;
-    spec.endpoint_spec.get_or_insert_default().ports.get_or_insert_default();
-    edit(&mut spec, &args, &args.uses.resolve(client).await?)?;
-    Ok(spec)
 }
 
 fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow::Result<()> {

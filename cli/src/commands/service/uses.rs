@@ -26,7 +26,7 @@ pub(super) struct UseArgs {
     /// Mount a config as a file, by default at /CONFIG (repeatable).
     #[arg(long, value_name = "CONFIG[,target=FILE,uid=ID,gid=ID,mode=0444]")]
     config: Vec<String>,
-    /// Publish a port, such as 8080:80, 5000-5999:5000-5999/udp or published=8080,target=80,mode=host (repeatable).
+    /// Publish a port, such as 8080:80, 10.0.0.5:53:53/udp or published=8080,target=80,mode=host (repeatable).
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<String>,
     #[command(flatten)]
@@ -57,8 +57,8 @@ pub(super) struct UseEditArgs {
     /// Publish a port (repeatable).
     #[arg(long, value_name = "PORT")]
     publish_add: Vec<String>,
-    /// Remove a published port by its target port (repeatable).
-    #[arg(long, value_name = "TARGET[/PROTOCOL]")]
+    /// Remove a published port by its published number or its target, or by both as in 8080:80 (repeatable).
+    #[arg(long, value_name = "PORT[/PROTOCOL]")]
     publish_rm: Vec<String>,
     #[command(flatten)]
     endpoint: EndpointArgs,
@@ -90,7 +90,7 @@ pub(super) struct Uses {
     configs: Vec<TaskSpecContainerSpecConfigs>,
     removed_configs: Vec<String>,
     ports: Vec<EndpointPortConfig>,
-    removed_ports: Vec<EndpointPortConfig>,
+    removed_ports: Vec<ports::Removal>,
     endpoint_mode: Option<EndpointSpecModeEnum>,
 }
 
@@ -119,7 +119,11 @@ impl UseEditArgs {
             removed_secrets: self.secret_rm.clone(),
             removed_configs: self.config_rm.clone(),
             ports: ports::all("--publish", &self.publish_add)?,
-            removed_ports: ports::all("--publish-rm", &self.publish_rm)?,
+            removed_ports: self
+                .publish_rm
+                .iter()
+                .map(|text| ports::Removal::parse(text))
+                .collect::<anyhow::Result<_>>()?,
             endpoint_mode: self.endpoint.endpoint_mode.map(|mode| match mode {
                 EndpointMode::Vip => EndpointSpecModeEnum::VIP,
                 EndpointMode::Dnsrr => EndpointSpecModeEnum::DNSRR,
@@ -192,6 +196,12 @@ impl Uses {
         self.apply_endpoint(spec);
     }
 
+    /// Fails if it is not clear which ports of a spec are to be removed.
+    pub(super) fn check_removed_ports(&self, spec: &ServiceSpec) -> anyhow::Result<()> {
+        let current = spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.ports.as_deref());
+        ports::check_removals(current.unwrap_or_default(), &self.ports, &self.removed_ports)
+    }
+
     fn apply_endpoint(&self, spec: &mut ServiceSpec) {
         if self.ports.is_empty() && self.removed_ports.is_empty() && self.endpoint_mode.is_none() {
             return;
@@ -251,7 +261,7 @@ mod tests {
             secrets: vec![secret("s3", "key")],
             removed_secrets: vec!["s2-name".to_owned()],
             ports: ports::all("--publish", &["81:81".to_owned()]).unwrap(),
-            removed_ports: ports::all("--publish-rm", &["53/udp".to_owned(), "80/udp".to_owned()]).unwrap(),
+            removed_ports: ["53/udp", "80/udp"].map(|text| ports::Removal::parse(text).unwrap()).into(),
             ..Uses::default()
         };
         change.apply(&mut spec);

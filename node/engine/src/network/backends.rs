@@ -28,12 +28,21 @@ pub(super) const WAIT_FOR_TASK: Duration = Duration::from_secs(5);
 pub struct ServedPort {
     /// The service's name.
     pub(super) service: String,
-    /// The loopback address to which the port is limited. Only the daemon's proxy serves such a port.
-    pub(super) loopback: Option<IpAddr>,
     /// The port as it is forwarded once this node has opened it.
     pub(super) forwarded: ForwardedPort,
     /// The addresses of all running tasks, including tasks that get no new connections. `None` until the views settle.
     pub(super) live: Option<BTreeSet<IpAddr>>,
+}
+
+impl ServedPort {
+    /// Returns `true` if the port is limited to a loopback address. Only the daemon's proxy serves such a port.
+    pub(super) fn is_on_loopback(&self) -> bool {
+        is_loopback(self.forwarded.address)
+    }
+}
+
+fn is_loopback(address: Option<IpAddr>) -> bool {
+    address.is_some_and(|address| address.is_loopback())
 }
 
 /// Follows the published ports. It remembers what it needs to bridge the replacement of a service's last task.
@@ -230,7 +239,6 @@ impl Port<'_> {
         let labels = &self.service.spec.labels;
         ServedPort {
             service: self.service.spec.name.to_string(),
-            loopback: self.claim.address,
             live: views.settled.then(|| live.flat_map(|task| task.report.addresses.iter()).collect()),
             forwarded: ForwardedPort {
                 is_held: true,
@@ -238,11 +246,8 @@ impl Port<'_> {
                 prefers_local: labels::prefers_local(labels),
                 has_sessions: labels::has_sessions(labels),
                 // The clients of a loopback port are on this machine, and the list is meant for other machines.
-                allowed: if self.claim.address.is_some_and(|address| address.is_loopback()) {
-                    None
-                } else {
-                    labels::allowed(labels)
-                },
+                allowed: if is_loopback(self.claim.address) { None } else { labels::allowed(labels) },
+                address: self.claim.address,
                 backends,
             },
         }

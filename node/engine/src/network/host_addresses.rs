@@ -10,6 +10,8 @@ use shoal_sys::supervisor;
 use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which all nodes normally know a new address.
+pub const REPORTED_WITHIN: Duration = INTERVAL.saturating_add(Duration::from_secs(2));
 
 /// Starts watching in the background, until the receiver is dropped. `overlay` is the name of the overlay's interface.
 pub fn watch(overlay: String) -> watch::Receiver<Vec<IpAddr>> {

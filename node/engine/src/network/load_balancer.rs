@@ -123,7 +123,7 @@ impl LoadBalancer {
         open: &BTreeSet<Outside>,
         now: Instant,
     ) -> BTreeMap<PublishedPort, ForwardedPort> {
-        let public = served.iter().filter(|(_, port)| port.loopback.is_none());
+        let public = served.iter().filter(|(_, port)| !port.is_on_loopback());
         self.published.update(public.clone().filter_map(|(outside, _)| port_numbers(outside)), now);
         self.held.update(open.iter().filter_map(port_numbers), now);
         let closing =

@@ -18,7 +18,7 @@ mod udp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{pending, poll_fn};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -26,7 +26,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::network::{Outside, Protocol, PublishMode};
 use shoal_sys::error_chain::chain;
 use shoal_sys::supervisor;
 use socket2::{Domain, Socket, Type};
@@ -52,8 +52,8 @@ const DNS_PORT: u16 = 53;
 /// A loopback address on which no DNS server listens unless it listens on all addresses.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 53, 53, 53);
 
-/// A port, and the loopback address to which it is limited.
-type Binding = (Outside, Option<IpAddr>);
+/// A port, and the host address to which it is limited.
+pub type Binding = (Outside, Option<IpAddr>);
 /// The loop that owns the socket of a TCP port.
 type AcceptLoop = Mutex<Pin<Box<dyn Future<Output = ()> + Send>>>;
 
@@ -130,7 +130,9 @@ impl Ports {
         }
 
         let mut closed = self.closed.lock();
-        open.retain(|outside, known| wanted.get(outside).is_some_and(|port| port.loopback == loopback(known.address)));
+        open.retain(|outside, known| {
+            wanted.get(outside).is_some_and(|port| port.forwarded.address == limit_of(known.address))
+        });
         closed.retain(|outside, _| wanted.contains_key(outside));
 
         let mut available = BTreeSet::new();
@@ -149,7 +151,7 @@ impl Ports {
             }
 
             let service = backends.service.clone();
-            let binding = (outside, port.loopback);
+            let binding = (outside, port.forwarded.address);
             let opened = if open.len() + available.len() >= self.permits.ports_max {
                 Err(io::ErrorKind::QuotaExceeded.into())
             } else if may_open || self.inherited.lock().contains_key(&binding) {
@@ -164,6 +166,10 @@ impl Ports {
                 Ok(Some(opened)) => {
                     closed.remove(&outside);
                     open.insert(outside, opened);
+                }
+                // No client can arrive at an address that this host lacks, so nothing is wrong yet.
+                Err(_) if is_absent(binding) => {
+                    closed.remove(&outside);
                 }
                 Err(error) => {
                     let is_new = closed.insert(outside, (service.clone(), error.kind())).is_none();
@@ -209,11 +215,10 @@ impl Ports {
     }
 
     /// Returns a message that names the process using a port, or `None` if no other process uses it.
-    pub fn taken(&self, outside: Outside) -> Option<String> {
+    pub fn taken(&self, binding @ (outside, _): Binding) -> Option<String> {
         // Hold the lock, so that `follow` does not try to open the port during this test.
         let open = self.open.lock();
-        let is_taken = !open.contains_key(&outside)
-            && bind((outside, None)).is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse);
+        let is_taken = !open.contains_key(&outside) && is_in_use(binding);
         drop(open);
 
         is_taken.then(|| format!("port {} is taken: {}", shown(outside), holder::of(outside)))
@@ -243,9 +248,20 @@ impl Ports {
 }
 
 /// Returns the host-mode ports that the daemon opens for a service. Tasks on the host network open their own ports.
-pub fn on_host(service: &Service) -> impl Iterator<Item = Outside> {
+pub fn on_host(service: &Service) -> impl Iterator<Item = Binding> {
     let ports = service.spec.endpoint.ports.iter().filter(|_| !service.spec.task.container.host_network);
-    ports.filter(|port| port.mode == PublishMode::Host).filter_map(Port::outside)
+    ports.filter(|port| port.mode == PublishMode::Host).filter_map(|port| Some((port.outside()?, port.address())))
+}
+
+/// Returns `true` if a socket on this host has the port at an address at which its clients would arrive.
+pub fn is_in_use(binding: Binding) -> bool {
+    bind(binding).is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse) && !is_absent(binding)
+}
+
+/// Returns `true` if a port is limited to an address that this host does not have at the moment.
+fn is_absent((_, address): Binding) -> bool {
+    let Some(address) = address else { return false };
+    UdpSocket::bind((address, 0)).is_err_and(|why| why.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
 /// Listens on a TCP port on all addresses of the host. The error names the process that is using the port.
@@ -266,23 +282,28 @@ pub fn shown((protocol, number): Outside) -> String {
     format!("{number}/{protocol}")
 }
 
-fn loopback(address: SocketAddr) -> Option<IpAddr> {
-    Some(address.ip()).filter(IpAddr::is_loopback)
+/// Returns the address to which a socket is limited, or `None` if it is bound to all addresses.
+fn limit_of(address: SocketAddr) -> Option<IpAddr> {
+    Some(address.ip()).filter(|address| !address.is_unspecified())
 }
 
-/// Returns the port of a socket that is bound to all addresses or to a loopback address.
+/// Returns the port of a socket that [`bind`] may have created. The previous daemon also leaves its connections.
 fn binding_of(socket: &Socket) -> Option<Binding> {
     let address = socket.local_addr().ok()?.as_socket()?;
     let protocol = if socket.r#type().ok()? == Type::DGRAM { Protocol::Udp } else { Protocol::Tcp };
-    let binding = ((protocol, address.port()), loopback(address));
-    (address.ip().is_unspecified() || address.ip().is_loopback()).then_some(binding)
+    let is_port = match address.ip() {
+        ip if ip.is_unspecified() || ip.is_loopback() => true,
+        IpAddr::V4(_) => socket.freebind_v4().ok()?,
+        IpAddr::V6(_) => socket.freebind_v6().ok()?,
+    };
+    is_port.then_some(((protocol, address.port()), limit_of(address)))
 }
 
-/// Binds a port on its loopback address, or else on all addresses of the host, including IPv6 if the kernel has it.
-fn bind(((protocol, port), loopback): Binding) -> io::Result<Socket> {
+/// Binds a port on its address, or else on all addresses of the host, including IPv6 if the kernel has it.
+fn bind(((protocol, port), limit): Binding) -> io::Result<Socket> {
     let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
-    let (socket, address): (Socket, SocketAddr) = if let Some(loopback) = loopback {
-        let address = SocketAddr::new(loopback, port);
+    let (socket, address): (Socket, SocketAddr) = if let Some(limit) = limit {
+        let address = SocketAddr::new(limit, port);
         (Socket::new(Domain::for_address(address), kind, None)?, address)
     } else if let Ok(socket) = Socket::new(Domain::IPV6, kind, None) {
         socket.set_only_v6(false)?;
@@ -296,8 +317,13 @@ fn bind(((protocol, port), loopback): Binding) -> io::Result<Socket> {
         socket.set_reuse_address(true)?;
     }
 
-    if loopback.is_none() {
-        share_dns_port(&socket, kind, port)?;
+    match limit {
+        None => share_dns_port(&socket, kind, port)?,
+        Some(address) if address.is_loopback() => {}
+        // Every node binds the address, even if it lacks it. The port then works from the moment at which a VPN
+        // connects or a floating address arrives.
+        Some(IpAddr::V4(_)) => socket.set_freebind_v4(true)?,
+        Some(IpAddr::V6(_)) => socket.set_freebind_v6(true)?,
     }
     socket.bind(&address.into())?;
     if kind == Type::STREAM {

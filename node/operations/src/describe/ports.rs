@@ -1,5 +1,7 @@
 //! Explains why published ports and HTTPS routes are not served.
 
+pub mod addresses;
+
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::network::Outside;

@@ -15,6 +15,9 @@ use shoal_cluster::view::TaskView;
 use shoal_engine::network::ports::shown;
 
 use super::{Fix, clients, in_stack, problem, quoted, slots, task_with};
+use crate::describe::advice::{Change, Edit};
+use crate::describe::names::node_name;
+use crate::describe::ports::addresses::{self, Outage};
 use crate::describe::{ports, tasks};
 
 /// The time that a new task has to open a port.
@@ -62,7 +65,9 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator
     let of_port =
         if closed.is_some() || failing.is_some() { closed } else { clients::failing_connections(views, service) };
 
-    [of_port, failing, conflict(views, service), inactive_label(service)].into_iter().flatten()
+    [of_port, failing, missing_address(views, service), conflict(views, service), inactive_label(service)]
+        .into_iter()
+        .flatten()
 }
 
 fn has_closed_route(views: &Views, service: &Service, task: &TaskView) -> bool {
@@ -200,6 +205,36 @@ fn on_loopback(views: &Views, service: &Service, now_ms: u64) -> Option<Problem>
     let advice = "If other services need this port, configure the server to listen on 0.0.0.0. Read its output:";
     let fix = Fix { advice: advice.to_owned(), ..Fix::read_logs(service) };
     Some(problem(ProblemKind::PortNotListening, name, &summary, &cause, fix))
+}
+
+fn missing_address(views: &Views, service: &Service) -> Option<Problem> {
+    let (address, outage) = addresses::outage(views, service)?;
+    let (cause, fix) = match outage {
+        Outage::OnNoNode => {
+            let advice = "Start the interface or the VPN that had it, or publish the port on another address. List a \
+                          node's addresses there:";
+            ("No node has this address.".to_owned(), Fix::new(advice, "ip -brief address"))
+        }
+        Outage::NodeDown(node) => {
+            let advice = "Start that node, or publish the port on an address of another node. List the nodes:";
+            (
+                format!("Node {} had this address, and is down.", node_name(views, &node)),
+                Fix::new(advice, "shoal node ls"),
+            )
+        }
+        Outage::NotWithTasks(node) => {
+            let node = node_name(views, &node);
+            let constraint = format!("node.hostname=={node}");
+            let edit = Edit::AddItem("deploy.placement.constraints", &constraint);
+            let change = Change::update(&service.spec, &format!("--constraint-add {}", quoted(&constraint)), &[edit]);
+            let cause = format!("The port has mode=host, and no task runs on node {node}, which has this address.");
+            (cause, Fix::change("Run the service on that node", change))
+        }
+    };
+
+    let name = service.spec.name.as_str();
+    let summary = format!("Service {name} cannot be reached at {address}");
+    Some(problem(ProblemKind::PortAddressMissing, name, &summary, &cause, fix))
 }
 
 /// Reports a port or a route that two services have claimed on different sides of a partition.

@@ -90,6 +90,41 @@ async fn served(test: impl AsyncFnOnce(&Cli)) {
 }
 
 #[tokio::test]
+async fn mistyped_removal_fails_and_repeated_removal_succeeds() {
+    served(async |cli| {
+        cli.succeeds(
+            "shoal service create -d --name new -p 5432:80 -p 8080:81 -e A=1 -l shoal.allow=10.0.0.0/8 \
+             --mount type=tmpfs,target=/a far:1",
+        )
+        .await;
+        let version = cli.get("/services/new").await["Version"].take();
+
+        for (flags, error) in [
+            ("--publish-rm 5433", "matches nothing"),
+            ("--publish-rm 5432:81", "matches nothing"),
+            ("--mount-rm /b", "matches nothing"),
+            ("--label-rm shoal.alow", "matches nothing"),
+            ("--env-rm A=1", "write `--env-rm A`"),
+        ] {
+            cli.fails_with(&format!("shoal service update -d --env-add B=2 {flags} new"), error).await;
+        }
+        assert_eq!(cli.get("/services/new").await["Version"], version);
+
+        for flags in [
+            "--publish-rm 5432",
+            "--publish-rm 5432",
+            "--mount-rm /old --mount-add type=tmpfs,target=/a",
+            "--secret-rm none --env-rm NONE --label-rm shoal.sticky",
+        ] {
+            cli.succeeds(&format!("shoal service update -d {flags} new")).await;
+        }
+        let ports = cli.get("/services/new").await["Spec"]["EndpointSpec"]["Ports"].take();
+        assert_eq!((ports.as_array().unwrap().len(), &ports[0]["PublishedPort"]), (1, &Value::from(8080)));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn cli_manages_networks_secrets_configs() {
     served(async |cli| {
         cli.write("key", "hunter2");

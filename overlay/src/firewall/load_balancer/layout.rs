@@ -19,6 +19,8 @@ use crate::link::veth::RESOLVER;
 const TABLE: &str = include_str!("../load_balancer.nft");
 /// The rule that returns the first packet of a connection to the host without waking the daemon.
 const SHORTCUT: &str = "tcp flags & (syn | ack) == syn meta l4proto . th dport @direct dup to PEER device LOOP drop";
+/// Matches a packet for a port that is limited to another address. Such a packet is left to the host.
+const ELSEWHERE: &str = "meta l4proto . th dport @limited FAMILY daddr . meta l4proto . th dport != @bound";
 
 pub(super) const NETMASK_V4: Ipv4Addr = Ipv4Addr::from_bits(!(u32::MAX >> BLOCK_PREFIX_V4));
 pub(super) const NETMASK_V6: Ipv6Addr = Ipv6Addr::from_bits(!(u128::MAX >> BLOCK_PREFIX_V6));
@@ -118,6 +120,7 @@ impl Layout {
         ];
 
         let template = TABLE.replace("SHORTCUT", if self.shortcut.is_some() { SHORTCUT } else { "" });
+        let template = template.replace("ELSEWHERE", ELSEWHERE);
         let table = |words: &[(&str, String)]| {
             words.iter().chain(&both).fold(template.clone(), |text, (word, value)| text.replace(word, value))
         };

@@ -50,6 +50,8 @@ pub struct ForwardedPort {
     pub has_sessions: bool,
     /// The networks from which clients may connect. `None` allows all clients.
     pub allowed: Option<Vec<IpNet>>,
+    /// The only address of the host on which the port is open. `None` opens it on all addresses.
+    pub address: Option<IpAddr>,
 }
 
 /// A task behind a published port.

@@ -93,7 +93,7 @@ fn only_changes_that_affect_connections_need_a_cleanup() {
         services.ports.entry((UDP, 8080)).or_default()
     }
 
-    let cases: [(&str, Change, Option<Cleanup>); 13] = [
+    let cases: [(&str, Change, Option<Cleanup>); 14] = [
         ("a new task", |all| all.services[0].tasks.insert(0, (block(1).host(2), Families::BOTH)), None),
         ("a new node", |all| all.nodes.extend([IpAddr::from([192, 0, 2, 3])]), None),
         ("a node has returned", |all| all.down.clear(), None),
@@ -106,6 +106,7 @@ fn only_changes_that_affect_connections_need_a_cleanup() {
         ("a port was removed", |all| all.ports.clear(), Some(Cleanup::Now)),
         ("a port has a new target", |all| port(all).backends[0].port = 81, Some(Cleanup::Now)),
         ("a port is restricted", |all| port(all).allowed = Some(Vec::new()), Some(Cleanup::Now)),
+        ("a port has an address", |all| port(all).address = Some([192, 0, 2, 1].into()), Some(Cleanup::Now)),
         ("a port is proxied", |all| port(all).open = Families::NONE, Some(Cleanup::Now)),
     ];
     for (case, change, expected) in cases {
@@ -182,6 +183,7 @@ fn update_has_the_same_result_as_building_everything() {
     let mut restricted = beside_others(&[3, 2], [2, 1]);
     restricted.services[0].has_sessions = true;
     restricted.ports.entry((UDP, 8080)).or_default().allowed = Some(Vec::new());
+    restricted.ports.entry((TCP, 8080)).or_default().address = Some([192, 0, 2, 1].into());
     restricted.uses_spare_dns_port = true;
     let states = [
         VirtualServices::default(),
@@ -256,8 +258,10 @@ fn incremental_changes_match_a_full_load() {
         let mut sticky = services(&[2, 3]);
         sticky.services[0].has_sessions = true;
         sticky.uses_spare_dns_port = true;
+        sticky.ports.entry((TCP, 8080)).or_default().address = Some([192, 0, 2, 1].into());
         let mut more_sticky = services(&[2, 3, 4]);
         more_sticky.services[0].has_sessions = true;
+        more_sticky.ports.entry((TCP, 8080)).or_default().address = "2001:db8::1".parse().ok();
         // These buckets need several requests.
         let mut large = services(&(2..250).collect::<Vec<u8>>());
         large.ports.entry((TCP, 8080)).or_default().has_sessions = true;

@@ -88,6 +88,7 @@ impl Elements {
         self.same.retain(|pair| !part.same.contains(pair));
         self.senders.retain(|sender| !part.senders.contains(sender));
         self.allowed.retain(|port, _| !part.allowed.contains_key(port));
+        self.bound.retain(|port, _| !part.bound.contains_key(port));
     }
 
     /// Adds the elements of the services and ports in `part`, and replaces the elements that belong to none.
@@ -101,6 +102,7 @@ impl Elements {
         self.ports.extend(part.ports);
         self.senders.extend(part.senders);
         self.allowed.extend(part.allowed);
+        self.bound.extend(part.bound);
 
         self.down = part.down;
         self.nodes = part.nodes;

@@ -199,7 +199,11 @@ fn check_ports(endpoint: &Endpoint) -> Result<(), SpecError> {
             ));
         }
         if port.published != 0 && !seen.insert((port.published, port.protocol)) {
-            return bad(format!("{} is published twice", port.published));
+            return bad(format!(
+                "{} is published twice, and a port can have only one target and one address: remove one of the two, \
+                 or give it another number",
+                port.published
+            ));
         }
         if endpoint.mode == EndpointMode::DnsRr && port.mode == PublishMode::Ingress {
             return bad("endpoint mode dnsrr requires ports to be published with mode=host".to_string());

@@ -48,7 +48,8 @@ impl Obstacles {
         let mut suspects: BTreeSet<&ServiceId> = failed.chain(&self.blocked).chain(reported).collect();
         if !closed.is_empty() {
             let services = views.services.iter();
-            let with_closed = services.filter(|service| ports::on_host(service).any(|port| closed.contains(&port)));
+            let with_closed =
+                services.filter(|service| ports::on_host(service).any(|(port, _)| closed.contains(&port)));
             suspects.extend(with_closed.map(|service| &service.id));
         }
         let suspects: Vec<&Service> = suspects.into_iter().filter_map(|id| views.service(id)).collect();

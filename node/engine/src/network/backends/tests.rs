@@ -84,10 +84,10 @@ fn each_task_has_the_target_port_of_its_revision() {
 fn allow_list_does_not_apply_to_a_loopback_port() {
     let mut views = views();
     views.services[0].spec.labels.insert("shoal.allow".to_owned(), "192.0.2.0/24".to_owned());
-    for loopback in [None, Some([127, 0, 0, 1].into())] {
-        views.ports.get_mut(&PORT).unwrap()[0].address = loopback;
+    for (address, applies) in [("", true), ("192.0.2.1", true), ("127.0.0.1", false)] {
+        views.ports.get_mut(&PORT).unwrap()[0].address = address.parse().ok();
         let port = follow(&mut PortTracker::default(), &views, Instant::now()).unwrap();
-        assert_eq!(port.allowed.is_none(), loopback.is_some());
+        assert_eq!(port.allowed.is_some(), applies);
     }
 }
 

@@ -10,7 +10,7 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, SockaddrSt
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// A socket that is bound to all addresses of the host.
+/// A socket that is bound to one address or to all addresses of the host.
 #[derive(Debug)]
 pub(crate) struct Datagrams(UdpSocket);
 

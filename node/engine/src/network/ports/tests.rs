@@ -13,6 +13,14 @@ use super::choice::Backends;
 use super::*;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+/// An address that is reserved for documentation.
+const ABSENT: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 77));
+
+fn limited_to(address: Option<IpAddr>) -> ServedPort {
+    let mut port = ServedPort::default();
+    port.forwarded.address = address;
+    port
+}
 
 /// Opens a free port and returns it with its loopback address.
 fn open(ports: &Ports, protocol: Protocol, tasks: &[SocketAddr]) -> (Open, SocketAddr) {
@@ -150,9 +158,28 @@ async fn new_port_can_be_checked_without_opening_it() {
 async fn port_changes_its_address_at_once() {
     let ports = Ports::default();
     let outside = (Protocol::Tcp, open(&ports, Protocol::Tcp, &[]).1.port());
-    for address in [None, Some(LOCALHOST), None] {
-        let wanted = [(outside, ServedPort { loopback: address, ..ServedPort::default() })].into();
+    for address in [None, Some(LOCALHOST), Some(ABSENT), None] {
+        let wanted = [(outside, limited_to(address))].into();
         assert_eq!(ports.follow(&NodeId([1; 32]), &wanted, true), [outside].into());
-        assert_eq!(loopback(ports.listening()[0]), address);
+        assert_eq!(limit_of(ports.listening()[0]), address);
     }
+}
+
+#[tokio::test]
+async fn busy_port_is_no_fault_on_a_node_without_its_address() {
+    let other_process = bind(((Protocol::Tcp, 0), None)).unwrap();
+    let (outside, _) = binding_of(&other_process).unwrap();
+
+    let ports = Ports::default();
+    for (address, is_fault) in [(LOCALHOST, true), (ABSENT, false)] {
+        assert!(ports.follow(&NodeId([1; 32]), &[(outside, limited_to(Some(address)))].into(), true).is_empty());
+        assert_eq!(ports.closed().contains(&outside), is_fault);
+        assert_eq!(ports.taken((outside, Some(address))).is_some(), is_fault);
+    }
+}
+
+#[test]
+fn next_daemon_recognizes_a_port_with_an_address() {
+    let socket = bind(((Protocol::Udp, 0), Some(ABSENT))).unwrap();
+    assert_eq!(binding_of(&socket).unwrap().1, Some(ABSENT));
 }

@@ -228,7 +228,8 @@ fn waiting_task(
 
 fn show_port(port: &Port) -> Option<String> {
     let on_hosts = if port.mode == PublishMode::Host { " (host)" } else { "" };
-    Some(format!("{} → {}{on_hosts}", ports::shown(port.outside()?), port.target))
+    let address = port.address().map_or_default(|address| format!(" on {address}"));
+    Some(format!("{}{address} → {}{on_hosts}", ports::shown(port.outside()?), port.target))
 }
 
 /// The time of a due run is the current time, which would make every snapshot differ from the previous one.
