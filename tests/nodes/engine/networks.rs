@@ -290,7 +290,7 @@ fn rejected_for_a_service(engines: &mut Engines) -> Result<()> {
 
 fn port_of_a_container_is_reported(engines: &mut Engines) -> Result<()> {
     let script = "docker run -d --name holder -p 18095:80 box:1
-        docker service create -d --name late --replicas 0 -p 18095:80 box:1 2>&1 | grep 'holder uses port 18095'
-        docker service rm late";
+        (docker service create -d --name late -p 18095:80 box:1 2>&1 || true) | grep 'holder uses port 18095'
+        ! docker service inspect late";
     engines.sh(MANAGER, script).map(drop)
 }

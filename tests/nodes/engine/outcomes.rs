@@ -91,8 +91,7 @@ fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {
 
     for (script, expected) in [
         (job, "Next runs: "),
-        (&format!("{update} --publish-add 18098:80; {update} --publish-rm 18098"), "matches nothing"),
-        (&format!("{update} --publish-rm 80 --env-rm STAGE --env-rm STAEG"), "matches nothing"),
+        (&format!("{update} --env-rm STAGE --env-rm STAEG"), "matches nothing"),
         ("shoal node update --label-rm missing self", "matches no label"),
         (&format!("mkdir bad; echo . >bad/config.json; DOCKER_CONFIG=bad {update} --image box:1"), "without your"),
         ("shoal volume create kept >/dev/null; shoal node backup --pause -o node.tar", "kept"),

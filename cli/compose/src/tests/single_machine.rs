@@ -32,18 +32,20 @@ fn profiles_select_services() {
 }
 
 #[test]
-fn loopback_addresses_limit_ports() {
+fn addresses_limit_ports() {
     for (port, name) in [
         ("'127.0.0.1:80:80'", Some("@127.0.0.1")),
         ("'127.0.0.2::80/udp'", Some("@127.0.0.2")),
         ("'[::1]:80:80'", Some("@::1")),
         ("'::ffff:127.0.0.1:80:80'", Some("@127.0.0.1")),
         ("{ target: 80, host_ip: 127.0.0.1, name: web }", Some("web@127.0.0.1")),
+        ("'100.64.0.5:80:80'", Some("@100.64.0.5")),
+        ("{ target: 80, host_ip: 'fd00::5' }", Some("@fd00::5")),
         ("'0.0.0.0:80:80'", None),
     ] {
         assert_eq!(with_keys(&format!("ports: [{port}]"))["EndpointSpec"]["Ports"][0]["Name"].as_str(), name, "{port}");
     }
-    assert!(stack("services: { a: { image: i, ports: [{ target: 80, host_ip: 192.0.2.1 }] } }").is_err());
+    assert!(stack("services: { a: { image: i, ports: [{ target: 80, host_ip: db.lan }] } }").is_err());
 }
 
 #[test]

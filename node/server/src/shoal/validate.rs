@@ -4,19 +4,20 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::ServiceSpec;
 use shoal_cluster::intent::model::service::writers::{MANY_WRITERS, WRITERS_LABEL};
-use shoal_operations::cluster::ClusterAccess;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
+use crate::networks::NetworkAccess;
+use crate::swarm::ports;
 use crate::swarm::spec::{check_effects, validate};
 use crate::swarm::writers::check_overlap;
 
 /// Assumes that the spec's networks, secrets and configs exist, because a stack creates them later.
 pub async fn service(
-    State(cluster): State<ClusterAccess>,
+    State(node): State<NetworkAccess>,
     Parsed(given): Parsed<ServiceSpec>,
 ) -> Result<StatusCode, ApiError> {
-    let views = cluster.views();
+    let views = node.cluster.views();
     let spec = validate(&views, &given)?;
     let previous = views.services.named(spec.name.as_str()).map(|current| &current.spec);
     check_effects(&given, previous)?;
@@ -32,5 +33,8 @@ pub async fn service(
             spec.replicas
         )));
     }
+
+    drop(views);
+    ports::check(&node, &spec).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,20 +1,24 @@
-//! Shows published ports in Docker's format, and handles `/shoal/ports`.
+//! Checks new published ports, shows ports in Docker's format, and handles `/shoal/ports`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use axum::Json;
 use axum::extract::State;
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum, PortStatus};
 use shoal_api::status::{ConcurrentWrite, Conflict};
-use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::intent::model::service::network::{Port, Protocol};
+use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::plan::ports::{Claim, holders};
 use shoal_cluster::{ServiceId, Views};
-use shoal_engine::network::ports::shown;
+use shoal_engine::network::host_addresses;
+use shoal_engine::network::ports::{is_in_use, shown};
+use shoal_operations::describe::ports::addresses::{self, AddressError};
 use shoal_operations::describe::ports::{is_held, warnings};
 use shoal_operations::monitoring::MonitoringAccess;
+use tokio::time::timeout;
 
 use super::spec::show_port;
+use crate::http::error::ApiError;
 use crate::networks::NetworkAccess;
 
 /// `GET /shoal/ports`: lists problems with published ports in the cluster and on this node.
@@ -67,19 +71,59 @@ pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
     })
 }
 
-/// Returns a warning if a service publishes SCTP ports, which are stored but not opened.
-pub(crate) fn not_served(ports: &[Port]) -> Option<String> {
-    let ports: Vec<String> =
-        ports.iter().filter(|port| port.protocol == Protocol::Sctp).map(|port| port.target.to_string()).collect();
-    let text = || format!("SCTP ports are stored but not opened: {}", ports.join(", "));
-    (!ports.is_empty()).then(text)
+/// Fails if a port that `spec` adds or changes could not be opened. The ports that the service already has are not
+/// checked, so that it can still be scaled or updated.
+pub(crate) async fn check(node: &NetworkAccess, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let added = added(&node.cluster.views(), spec);
+    for port in &added {
+        if port.protocol == Protocol::Sctp {
+            return Err(ApiError::BadRequest(format!(
+                "cannot publish port {}/sctp, because nodes forward only TCP and UDP: remove the port, and attach the \
+                 service to the network host",
+                port.target
+            )));
+        }
+        if let Some(name) = container_with(node, port) {
+            return Err(ApiError::Conflict(format!(
+                "container {name} uses port {} on this node: stop it with `shoal stop {name}`, or publish another port",
+                port.published
+            )));
+        }
+    }
+
+    // A script may have started the VPN just before this request, and nodes report their addresses only at intervals.
+    let mut views = node.cluster.views.clone();
+    let reported =
+        views.wait_for(|views| !matches!(addresses::check(views, spec, &added), Err(AddressError::OnNoNode(_))));
+    drop(timeout(host_addresses::REPORTED_WITHIN, reported).await);
+
+    addresses::check(&node.cluster.views(), spec, &added).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// Returns a warning if a standalone container on this node has one of the ports.
-pub(crate) fn used_by_container(node: &NetworkAccess, ports: &[Port]) -> Option<String> {
-    ports.iter().filter(|port| port.protocol != Protocol::Sctp).find_map(|port| {
-        let number = port.published;
-        let name = node.standalone.networks.publisher_of(number, port.protocol == Protocol::Udp)?;
-        Some(format!("container {name} uses port {number} on this node: the service cannot open it until {name} stops"))
-    })
+/// Returns the ports of `spec` that the service with its name does not have in this form.
+fn added<'a>(views: &Views, spec: &'a ServiceSpec) -> Vec<&'a Port> {
+    let mut known = BTreeSet::new();
+    let key =
+        |port: &Port| (port.protocol, port.published, port.target, port.address(), port.mode == PublishMode::Host);
+    if let Some(service) = views.services.named(spec.name.as_str()) {
+        // After an automatic rollback, a client can send the failed spec or the restored spec.
+        for port in service.spec.endpoint.ports.iter().chain(&views.in_force(service).endpoint.ports) {
+            // A client may leave out the number that the cluster has chosen.
+            known.extend([key(port), key(&Port { published: 0, ..port.clone() })]);
+        }
+    }
+    spec.endpoint.ports.iter().filter(|port| !known.contains(&key(port))).collect()
+}
+
+/// Returns the standalone container on this node that would get the clients of a port.
+fn container_with(node: &NetworkAccess, port: &Port) -> Option<String> {
+    // A task with a host-mode port moves to a node on which the port is free.
+    if port.mode == PublishMode::Host {
+        return None;
+    }
+
+    let outside = port.outside()?;
+    let name = node.standalone.networks.publisher_of(port.published, port.protocol == Protocol::Udp)?;
+    // The container and the service may have different addresses.
+    is_in_use((outside, port.address())).then_some(name)
 }

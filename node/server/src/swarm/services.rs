@@ -196,6 +196,7 @@ async fn check(
     super::writers::check_overlap(&spec, previous)?;
     let kept_image =
         current.and_then(|current| Permissions::current().keep_locked(&cluster.views(), &current.id, &mut spec));
+    ports::check(networks, &spec).await?;
     volume_owners::check(volumes, previous, &spec).await?;
 
     // The image comes last, so that a spec which is rejected above does not wait for a registry.
@@ -209,8 +210,6 @@ async fn check(
         kept_image,
         image_warning,
         foreign,
-        ports::not_served(&spec.endpoint.ports),
-        ports::used_by_container(networks, &spec.endpoint.ports),
         ignored,
         socket,
         previous.and_then(|previous| super::writers::missing_lease(&spec, previous, cluster.views().claims())),

@@ -71,3 +71,29 @@ async fn reports_held_and_conflicting_ports() {
         (&json!("8080/tcp"), vec!["db".into(), "web".into()])
     );
 }
+
+#[tokio::test]
+async fn only_new_ports_must_be_able_to_open() {
+    let mut views = contested();
+    views.host_addresses.insert(node(2), vec![[192, 0, 2, 2].into()]);
+    views.services[0].spec.endpoint.ports[0].name = "@192.0.2.9".to_owned();
+    let cluster = TestCluster::with(views);
+
+    for (service, name, protocol, error) in [
+        ("new", "@192.0.2.2", "udp", None),
+        ("new", "@192.0.2.9", "tcp", Some("no node has reported this address")),
+        ("db", "@192.0.2.9", "tcp", None),
+        ("db", "@169.254.0.8", "tcp", Some("link-local")),
+        ("new", "", "sctp", Some("only TCP and UDP")),
+    ] {
+        let port = json!({ "Name": name, "Protocol": protocol, "TargetPort": 80, "PublishedPort": 8080 });
+        let spec = json!({
+            "Name": service,
+            "TaskTemplate": { "ContainerSpec": { "Image": "far:1" } },
+            "EndpointSpec": { "Ports": [port] },
+        });
+        let (status, body) = ask(&cluster, Method::POST, "/shoal/validate", spec.to_string()).await;
+        assert_eq!(status.is_success(), error.is_none(), "{service} {name}: {body}");
+        assert!(body.to_string().contains(error.unwrap_or_default()), "{body}");
+    }
+}
