@@ -12,7 +12,7 @@ pub(crate) fn worker_gets_only_needed_keys(_: &mut ()) -> Result<()> {
     let (mut hosts, _) = create_cluster(["worker"; 2])?;
     for (name, place) in [("kept", "node.role==manager"), ("spare", "node.hostname!=node3")] {
         hosts.hosts[0].run_with(Path::new(PROGRAM), &format!("secret create {name} -"), name)?;
-        let run = format!("--name {name} --secret {name} --constraint {place} {QUICK} sleep 1000");
+        let run = format!("--name {name} --secret {name} --env KEY={name} --constraint {place} {QUICK} sleep 1000");
         hosts.hosts[0].ok(&format!("service create {run}"))?;
     }
 
@@ -28,6 +28,7 @@ pub(crate) fn worker_gets_only_needed_keys(_: &mut ()) -> Result<()> {
     wait_for_output(&hosts.hosts[1], "failover now", "Taking over")?;
     until("the task reads the secret", || {
         ensure!(hosts.hosts[1].ok("exec spare.1 cat /run/secrets/spare")? == "spare");
+        ensure!(hosts.hosts[1].ok("exec spare.1 sh -c echo${IFS}$KEY")?.trim() == "spare");
         Ok(())
     })?;
 

@@ -5,6 +5,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -12,11 +13,13 @@ use serde_json::{Value, json};
 use crate::support::harness::{self, named_by_function};
 use crate::support::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, docker, text, tools, traces, until};
+use crate::trust::identity;
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     token_stays_out_of_processes_and_logs,
     worker_reaches_only_its_own_tasks,
     worker_hides_specs_of_other_tasks,
+    worker_stores_only_its_own_passwords,
     worker_cannot_resolve_image_names,
 ];
 
@@ -53,7 +56,8 @@ fn create_cluster() -> Result<Hosts> {
     // The last argument becomes the shell's `$0`.
     let run = format!("--env KEY={SECRET} --config plan {QUICK} tools:1 sh -c sleep${{IFS}}1000 {SECRET}");
     for (name, node) in [("vault", "node1"), ("own", "node3")] {
-        hosts.hosts[0].ok(&format!("service create --name {name} --constraint node.hostname=={node} {run}"))?;
+        let own = format!("--name {name} --env PASSWORD=password-of-{name} --constraint node.hostname=={node}");
+        hosts.hosts[0].ok(&format!("service create {own} {run}"))?;
         hosts.settle(name, 1)?;
     }
 
@@ -160,6 +164,27 @@ fn worker_hides_specs_of_other_tasks(hosts: &mut Hosts) -> Result<()> {
     ensure!(manager.get("/services/vault")?.to_string().contains(SECRET));
     ensure!(manager.get("/configs/plan")?["Spec"]["Data"] == "c2VzYW1l");
     Ok(())
+}
+
+fn worker_stores_only_its_own_passwords(hosts: &mut Hosts) -> Result<()> {
+    hosts.agree()?;
+    let worker = &hosts.hosts[2];
+    ensure!(worker.ok("exec own.1 sh -c echo${IFS}$PASSWORD")?.trim() == "password-of-own");
+
+    let state = identity(worker).with_file_name("state");
+    let data = state.parent().context("expected the data directory")?;
+    ensure!(!files_with(&state, "vault")?.is_empty(), "the worker has not stored the service");
+    for (directory, password) in [(data, "password-of-vault"), (&state, "password-of-own"), (&state, SECRET)] {
+        let found = files_with(directory, password)?;
+        ensure!(found.is_empty(), "{password} is in {found}");
+    }
+    Ok(())
+}
+
+/// Lists the files under a directory that contain a text.
+fn files_with(directory: &Path, wanted: &str) -> Result<String> {
+    let output = Command::new("grep").args(["-rlaF", "--devices=skip", wanted]).arg(directory).output()?;
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 fn worker_cannot_resolve_image_names(hosts: &mut Hosts) -> Result<()> {

@@ -13,6 +13,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use data_encoding::BASE64_NOPAD;
+use serde::Serialize;
 
 use super::deployment::Undo;
 use super::object::Encrypted;
@@ -40,7 +41,9 @@ const BLOCK_BYTES: usize = 16;
 const HEALTH_SPELLING: &str = "/TaskTemplate/ContainerSpec/Healthcheck/Test";
 
 /// The place of a value in a spec. Each place has its own key, so equal values have different ciphertexts.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+///
+/// The keys are derived from its encoding, so new places must come last.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 enum Place {
     Variable(String),
     Command,
@@ -190,5 +193,34 @@ impl Encrypted {
     /// Returns `true` if a node has the keys of all values of a task spec.
     pub fn can_decrypt_values(&self, task: &TaskSpec, node: &NodeId) -> bool {
         task.value_keys().iter().all(|key| self.holds(key, node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::signer::HashSigner;
+
+    /// Stored values must decrypt forever, so the layout and the derivation of the keys cannot change.
+    #[test]
+    fn format_is_stable() {
+        let header = Header { ring: ObjectId([1; 16]), salt: [2; SALT_BYTES] };
+        let header_text = "AQEBAQEBAQEBAQEBAQEBAQICAgICAgIC";
+        assert_eq!(Header::parse(header_text), Some(header));
+        assert_eq!(data_encoding::HEXLOWER.encode(&header.key().id.0), "8214510ff004d0f6c541f110a7004fb5");
+
+        let key = SecretKey([3; 32]);
+        let words = [String::from("x")];
+        for (place, body) in [
+            (Place::Variable("A".into()), "vk7FyVyDiBUBAXgAAAAAAAAAAAAAAAAA"),
+            (Place::Command, "vbRwOkucY54BAXgAAAAAAAAAAAAAAAAA"),
+            (Place::Arguments, "+jBxL1K4lN8BAXgAAAAAAAAAAAAAAAAA"),
+            (Place::HealthCheck, "745ny25ujgoBAXgAAAAAAAAAAAAAAAAA"),
+            (Place::HealthSpelling, "CdmGAuqH0awBAXgAAAAAAAAAAAAAAAAA"),
+        ] {
+            let text = encrypt_value(&HashSigner::Manager, header, &key, &place, &words);
+            assert_eq!(split(&text), Some((header_text, body)));
+            assert_eq!(decrypt_value(&HashSigner::Manager, &key, &place, body), Some(words.to_vec()));
+        }
     }
 }
