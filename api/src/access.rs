@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 pub use shoal_cluster::intent::model::access::{AccessRole, Scope};
+pub use shoal_cluster::intent::model::service::clients::DEPLOY_KEYS_LABEL;
 
 /// The account to which all SSH keys log in.
 pub const ACCOUNT: &str = "shoal";
@@ -13,8 +14,6 @@ pub const ACCOUNT_HOME: &str = "/";
 
 /// The container label that gives a task a read-only API socket. Its only value is `read`.
 pub const API_LABEL: &str = "shoal.api";
-/// The service label that lets deploy keys change a service that has access to its host. Its only value is `trusted`.
-pub const DEPLOY_KEYS_LABEL: &str = "shoal.deploy-keys";
 
 /// The request body of `POST /shoal/access`.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -217,6 +217,7 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             if earlier.first().is_some_and(|last| last.version == target.version) && !current.changes.is_empty() {
                 text.push_str(&format!(" This undoes: {:.400}.", current.changes.join(", ")));
             }
+            text.push_str(" Closed ports, port addresses, allow lists and passwords stay as strict as they are now.");
             if current.state == "rolled back" {
                 format!(
                     "The last update was already rolled back automatically, but its settings are still stored. {text}"

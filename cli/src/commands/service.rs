@@ -289,8 +289,9 @@ pub(super) async fn converge_all(
             ExitCode::SUCCESS => {
                 let service = client.service(id).await?;
                 if let Some(failure) = update_failure(&service, wait) {
+                    let kept = overwritten::kept_by_rollback(&service);
                     let name = service.spec.and_then(|spec| spec.name).unwrap_or_default();
-                    output.note(&format!("service {name}: {failure}"));
+                    output.note(&format!("service {name}: {failure}{kept}"));
                     overall = ExitCode::FAILURE;
                 }
             }

@@ -40,7 +40,7 @@ use shoal_compose::NAMESPACE_LABEL;
 use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
-use super::objects::{Failures, ListArgs, ObjectKind};
+use super::objects::{Failures, ListArgs};
 use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::remote::target::TargetArgs;
@@ -244,11 +244,6 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
         output.line(&step.line())?;
     }
     output.line(&step::summary(&steps))?;
-    for step in steps.iter().filter(|step| step.kind == ObjectKind::Network) {
-        if matches!(step.change, step::Change::Unchanged { .. }) && !step.note.is_empty() {
-            output.warning(format!("the network {} {}", step.name, step.note));
-        }
-    }
 
     if args.wait.detach && plan::is_ordered(&stack, &steps) {
         output.warning("--detach ignores the order of `depends_on`: all services are deployed at once");

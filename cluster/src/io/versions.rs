@@ -1,8 +1,9 @@
-//! The errors of stack rollbacks, and of commands on the versions of secrets and configs.
+//! The errors of rollbacks, and of commands on the versions of secrets and configs.
 
 use alloc::string::String;
 
 use crate::intent::model::object::ObjectName;
+use crate::intent::model::service::restrictions::Restrictions;
 use crate::name::Name;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,4 +41,6 @@ pub enum VersionError {
          run `shoal service rollback --to VERSION {service}` and repeat this command, or deploy the earlier files"
     )]
     ChangedSince { stack: ObjectName, service: Name },
+    #[error("a rollback to version {version} would only widen access, so {kept}")]
+    OnlyWidens { version: u64, kept: Restrictions },
 }

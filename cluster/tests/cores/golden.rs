@@ -202,6 +202,7 @@ impl IntoService for ServiceSpec {
             https_ms: Default::default(),
             reserved_before: None,
             kept_secrets: Default::default(),
+            keeps_restrictions: false,
             failed_labels: None,
             changes: Default::default(),
             spec: self,
@@ -367,8 +368,14 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         end_vectors(),
         tmpfs_owner_vectors(),
         data_vectors(),
+        restriction_vectors(),
     ]
     .concat()
+}
+
+fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let restricted = Service { keeps_restrictions: true, ..service() };
+    vec![("value keeps restrictions", extension::encode(&restricted).split_off(wire::encode(&restricted).len()))]
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {

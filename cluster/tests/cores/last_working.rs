@@ -1,5 +1,7 @@
 //! Tests what rollbacks restore: the last version that worked, with its labels, but without a replaced secret.
 
+mod restrictions;
+
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::canary::CANARY_LABEL;

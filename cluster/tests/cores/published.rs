@@ -65,7 +65,7 @@ fn port_conflict_error_names_the_owner() {
     assert_matches!(refused, CommandError::Port(PortError::Taken { port: 8080, .. }));
 
     update(&mut world, 1, other, |spec| spec.endpoint.ports[0].protocol = Protocol::Udp).unwrap();
-    update(&mut world, 0, web, |spec| spec.endpoint.ports.clear()).unwrap();
+    update(&mut world, 0, web, |spec| spec.endpoint.ports[0].published = 8082).unwrap();
     world.run_until("all agree", World::agreed);
     update(&mut world, 1, other, |spec| spec.endpoint.ports[0] = port(8080, PublishMode::Ingress)).unwrap();
 

@@ -96,16 +96,28 @@ pub(crate) fn rollback_undoes_whole_deployments() -> Result<()> {
 
     ensure_contains(&node.fails("stack rollback shop")?, &["no earlier deployment"])?;
     wait_for_events(&node, &["migrate 1", "setup 1", "migrate 2", "setup 2"])?;
-    lost_allow_list_is_reported(&node)
+    restrictions_are_kept(&node)
 }
 
-fn lost_allow_list_is_reported(node: &Lone) -> Result<()> {
-    let file = "\nservices: { web: { <<: *box, ports: ['8080:80'], deploy: { replicas: 0, labels: [LABEL] } } }";
-    for label in ["tier=front", "shoal.allow=192.0.2.0/24"] {
-        node.ok(&format!("{} --detach", deploy(node, &file.replace("LABEL", label))?.replace("--timeout 120s", "")))?;
+fn restrictions_are_kept(node: &Lone) -> Result<()> {
+    let file = "\nservices: { web: { <<: *box, ports: ['PORT'], deploy: { replicas: 0, labels: [LABEL] } } }";
+    for (port, label) in [("8080:80", "tier=front"), ("127.0.0.1:8080:80", "shoal.allow=192.0.2.0/24")] {
+        let command = deploy(node, &file.replace("PORT", port).replace("LABEL", label))?;
+        node.ok(&format!("{} --detach", command.replace("--timeout 120s", "")))?;
     }
-    for command in ["stack rollback --dry-run shop", "service rollback --detach shop_web"] {
-        ensure_contains(&node.run(command, "")?.1, &["--label-add 'shoal.allow=192.0.2.0/24' shop_web"])?;
+
+    let kept = "keeps port 8080/tcp on 127.0.0.1, shoal.allow=192.0.2.0/24";
+    for command in
+        ["stack rollback --dry-run shop", "service rollback --detach shop_web", "stack rollback --detach shop"]
+    {
+        ensure_contains(&node.run(command, "")?.1, &[kept])?;
     }
-    Ok(())
+    ensure_contains(&node.ok("service inspect shop_web")?, &["@127.0.0.1", "192.0.2.0/24", "front"])?;
+
+    // Only shoal's client can write an address, so only it can remove one.
+    let widen = "service update --detach --publish-rm 80 --publish-add 8080:80 shop_web";
+    ensure_contains(&node.docker(widen)?, &["keeps port 8080/tcp on 127.0.0.1"])?;
+    ensure_contains(&node.ok("service ls")?, &["127.0.0.1:8080->80"])?;
+    node.ok("service update --detach --publish-rm 8080:80/tcp --publish-add 8080:80/tcp shop_web")?;
+    ensure_contains(&node.ok("service ls")?, &["*:8080->80"])
 }

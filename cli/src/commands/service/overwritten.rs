@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use bollard::models::{Service, ServiceSpec};
 use shoal_client::Client;
+use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 
 use crate::commands::stack::diff;
 
@@ -54,6 +55,12 @@ pub(in crate::commands) fn check_forced(written: &Service, current: &Service) ->
         "the update of service {name} was rolled back: see `shoal service history {name}`"
     );
     Ok(())
+}
+
+/// Returns the end of the update status, which names the restrictions that an automatic rollback keeps, if any.
+pub(in crate::commands) fn kept_by_rollback(service: &Service) -> String {
+    let message = service.update_status.as_ref().and_then(|status| status.message.as_deref()).unwrap_or_default();
+    message.find(KEPT_SEPARATOR).map_or_default(|start| message[start..].to_owned())
 }
 
 fn forced_updates(service: &Service) -> u64 {

@@ -227,23 +227,41 @@ fn network(declared: &Network, stack: &str, existing: &Existing) -> anyhow::Resu
         );
         return Ok(Some(step(ObjectKind::Network, name, Change::CreateNetwork(declared.clone()), "")));
     };
+    let internal = found.internal.unwrap_or_default();
     if declared.external {
+        ensure!(
+            internal || !declared.internal,
+            "the external network {name} has outbound access, but the file says `internal: true`: use a network that \
+             was created with `shoal network create --internal`"
+        );
         return Ok(None);
     }
     check_owner(ObjectKind::Network, name, stack, found.labels.as_ref())?;
 
-    let differ = [
-        ("attachable", found.attachable.unwrap_or_default() != declared.attachable),
-        ("internal", found.internal.unwrap_or_default() != declared.internal),
-        ("labels", found.labels.as_ref() != Some(&declared.labels)),
-    ];
-    let differ: Vec<&str> = differ.iter().filter(|(_, differs)| *differs).map(|(what, _)| *what).collect();
-    let note = if differ.is_empty() {
-        String::new()
-    } else {
-        format!("differs in {}, but networks cannot be changed: remove it first", differ.join(", "))
-    };
-    Ok(Some(unchanged(ObjectKind::Network, name, found.id.as_deref().unwrap_or(name), &note)))
+    let attachable = found.attachable.unwrap_or_default();
+    for (key, has, wanted) in
+        [("internal", internal, declared.internal), ("attachable", attachable, declared.attachable)]
+    {
+        ensure!(
+            has == wanted,
+            "the network {name} has `{key}: {has}`, and a network cannot be changed: to get `{key}: {wanted}`, add \
+             `name: {}` to the network in the file, which moves the services to a new network",
+            unused_network_name(name, existing)
+        );
+    }
+
+    // Labels and subnets do not affect the traffic.
+    let has_labels = found.labels.as_ref() == Some(&declared.labels);
+    let note = if has_labels { "" } else { "keeps the labels that it was created with" };
+    Ok(Some(unchanged(ObjectKind::Network, name, found.id.as_deref().unwrap_or(name), note)))
+}
+
+fn unused_network_name(name: &str, existing: &Existing) -> String {
+    let mut number = 2;
+    while existing.networks.contains_key(&format!("{name}_{number}")) {
+        number += 1;
+    }
+    format!("{name}_{number}")
 }
 
 fn data(kind: ObjectKind, blob: &SecretOrConfig, stack: &str, existing: &Existing) -> anyhow::Result<Option<Step>> {

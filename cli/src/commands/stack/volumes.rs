@@ -7,7 +7,8 @@ use shoal_compose::Stack;
 
 use crate::commands::output::Output;
 
-/// Fails if services with common volumes cannot run on one node. Changes nothing.
+/// Fails if a volume differs from the existing one, or services with common volumes cannot run on one node. Changes
+/// nothing.
 pub(super) async fn check(name: &str, stack: &Stack, client: &Client, output: &mut Output) -> anyhow::Result<()> {
     let specs = mounters(stack);
     if specs.is_empty() {

@@ -14,6 +14,7 @@ use super::order::{self, Failure, Observed};
 use super::step::Step;
 use crate::commands::output::Output;
 use crate::commands::service::canary::CanaryWatch;
+use crate::commands::service::overwritten::kept_by_rollback;
 use crate::commands::service::{Progress, Stability, failure};
 
 /// Maximum number of starting tasks that are inspected in one poll.
@@ -37,6 +38,8 @@ pub(super) struct Watch<'a> {
     stability: Stability,
     /// Whether a rollback of the update has started.
     has_seen_rollback: bool,
+    /// The end of the message about a rollback, which names the restrictions that it keeps.
+    kept: String,
     pub(super) canary: CanaryWatch,
     pub(super) outcome: Option<Result<(), Failure>>,
     reported: failure::Reported,
@@ -53,6 +56,7 @@ impl Watch<'_> {
             progress: None,
             stability: Stability::default(),
             has_seen_rollback: false,
+            kept: String::new(),
             canary: CanaryWatch::default(),
             outcome: None,
             reported: failure::Reported::default(),
@@ -66,6 +70,7 @@ impl Watch<'_> {
         // Scaling replaces the status of a rollback with an ordinary update to the previous version, which succeeds.
         if service.is_some_and(is_rolling_back) {
             self.has_seen_rollback = true;
+            self.kept = service.map_or_default(kept_by_rollback);
         } else if let Some(progress) = &mut self.progress {
             progress.is_rolled_back |= self.has_seen_rollback;
         }
@@ -135,7 +140,7 @@ impl Watch<'_> {
             Failure::Paused(message) => format!(
                 "service {name}: {message}. Deploy again to retry the update, or run `shoal service rollback {name}`."
             ),
-            Failure::RolledBack => format!("service {name}: the update failed and was rolled back"),
+            Failure::RolledBack => format!("service {name}: the update failed and was rolled back{}", self.kept),
             Failure::GivenUp => format!(
                 "service {name} failed, and its restart policy allows no further attempt. \
                  Run `shoal service logs {name}` to see its output."

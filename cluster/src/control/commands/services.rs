@@ -14,14 +14,16 @@ use crate::intent::key::Key;
 use crate::intent::model::canary::Policy;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::history::{Ended, Kept};
+use crate::intent::model::rollback::Rollback;
 use crate::intent::model::runs::{Runs, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::changes::{Changes, Update};
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::host_access::FORMAT_WITH_HOST_ACCESS;
+use crate::intent::model::service::restrictions::FORMAT_WITH_RESTRICTIONS;
 use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
 use crate::intent::model::update::{Rollout, Verdict};
-use crate::io::{CommandError, Receipt};
+use crate::io::{CommandError, Receipt, VersionError};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
 use crate::reports::task::{End, TaskState};
@@ -74,6 +76,7 @@ pub(super) fn insert(
         changes: Changes::default(),
         reserved_before: None,
         kept_secrets: BTreeSet::new(),
+        keeps_restrictions: false,
         failed_labels: None,
         spec,
     };
@@ -161,11 +164,18 @@ pub(super) fn rollback(
     check_index("service", &name, read_index, current.index)?;
     check_understood(ctx, &Key::service(&name))?;
 
-    let Some(Kept { version, spec, .. }) =
-        current.rollback_target(to, ctx.intent.verdict(current), ctx.intent.canary(current))
+    let verdict = ctx.intent.verdict(current);
+    let Some(Rollback { version, spec, restrictions }) = current.rollback(to, verdict, ctx.intent.canary(current))
     else {
         return Err(CommandError::NotKept { name, version: to });
     };
+
+    if let Some(kept) = restrictions {
+        if verdict == Verdict::Completed && spec.has_settings_of(&current.spec) {
+            return Err(VersionError::OnlyWidens { version, kept }.into());
+        }
+        spec.check()?;
+    }
 
     let gone = |error: CommandError| CommandError::Gone { name, version, missing: error.to_string() };
     let service = restored(ctx, current, spec).map_err(gone)?;
@@ -273,6 +283,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
         https_ms: https::claimed_since(ctx, Some(current), &spec),
         reserved_before: reservations::before(ctx, current, &spec),
         kept_secrets: BTreeSet::new(),
+        keeps_restrictions: false,
         failed_labels: None,
         changes,
         spec,
@@ -330,8 +341,8 @@ fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_upd
     // The first version has no rollout, and therefore no verdict that could say whether it has worked.
     let is_broken = current.rollout.is_none() && has_only_failed(ctx, current);
     let ended = if is_broken { Ended::Replaced } else { ctx.intent.proven_verdict(current).ended() };
-    // A rollback that keeps secrets has added a version to the history, which may then exceed its limits.
-    let has_grown = verdict.is_back() && !current.kept_secrets.is_empty();
+    // A rollback that keeps secrets or restrictions has added a version to the history, which may exceed its limits.
+    let has_grown = verdict.is_back() && (!current.kept_secrets.is_empty() || current.keeps_restrictions);
 
     let mut history = if starts_update && let Some(history) = current.history_after_rollback(ended, spec) {
         history
@@ -386,6 +397,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 
     reservations::check(ctx, &service)?;
     service.kept_secrets = kept_secrets(ctx, &service);
+    service.keeps_restrictions = ctx.intent.format() >= FORMAT_WITH_RESTRICTIONS && service.is_narrower_than_base();
     record_user(ctx, &mut service);
     while !service.changes.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
         service.changes.drop_oldest();

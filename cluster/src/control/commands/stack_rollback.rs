@@ -8,6 +8,7 @@ use super::{contents, deployments, rows, services};
 use crate::control::Context;
 use crate::control::upgrade::check_understood;
 use crate::intent::model::contents::ContentRef;
+use crate::intent::model::deployment::rollback::StackRollback;
 use crate::intent::model::deployment::{Deployed, Deployment, Reversal, Undo};
 use crate::intent::model::object::{Data, DataKind};
 use crate::intent::model::service::ServiceSpec;
@@ -26,6 +27,8 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
     }
 
     let changes = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
+    let in_force = ctx.intent.services().map(|service| ctx.intent.in_force(service));
+    let StackRollback { changes, .. } = StackRollback::new(changes, in_force, ctx.intent.data(DataKind::Secret));
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| match error {
         CommandError::Version(changed @ VersionError::ChangedSince { .. }) => changed,

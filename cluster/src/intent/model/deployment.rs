@@ -2,6 +2,8 @@
 //!
 //! See `docs/internals/rollouts.md#stack-rollbacks`.
 
+pub mod rollback;
+
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -233,6 +233,7 @@ impl Extensible for Service {
         extension_field!(7, since 16, changes),
         extension_field!(8, since 16, reserved_before),
         extension_field!(9, since 17, kept_secrets),
+        extension_field!(10, since 19, keeps_restrictions),
     ];
 }
 
@@ -284,6 +285,7 @@ impl From<Service> for Packed {
             changes: _,
             reserved_before: _,
             kept_secrets: _,
+            keeps_restrictions: _,
             failed_labels: _,
             spec,
         } = service;
@@ -335,6 +337,7 @@ impl TryFrom<Packed> for Service {
             https_ms: Default::default(),
             reserved_before: None,
             kept_secrets: Default::default(),
+            keeps_restrictions: false,
             failed_labels: None,
             changes: Default::default(),
             spec,

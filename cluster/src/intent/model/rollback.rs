@@ -12,6 +12,8 @@ use super::canary::{self, Canary, Phase};
 use super::contents::Pin;
 use super::history::{Ended, Kept};
 use super::object::Encrypted;
+use super::service::https::HTTPS_LABEL;
+use super::service::restrictions::Restrictions;
 use super::service::{PARTITION_LABEL, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use super::update::Verdict;
 use crate::id::ObjectId;
@@ -25,6 +27,16 @@ const RESTORED_CLAIM_MS: u64 = u64::MAX;
 pub(crate) enum PlanLabels {
     Restore,
     Keep,
+}
+
+/// The result of `service rollback`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollback {
+    /// The version to which the service returns.
+    pub version: u64,
+    pub spec: ServiceSpec,
+    /// The settings in which `spec` is narrower than that version.
+    pub restrictions: Option<Restrictions>,
 }
 
 impl Service {
@@ -85,6 +97,7 @@ impl Service {
             rollout: None,
             history: self.history[position + 1..].to_vec(),
             kept_secrets: BTreeSet::new(),
+            keeps_restrictions: false,
             failed_labels: None,
             ..self.clone()
         };
@@ -126,6 +139,39 @@ impl Service {
         Some(Kept { spec, ..base.clone() })
     }
 
+    /// Returns the result of `service rollback`: its [target](Self::rollback_target) with the restrictions that stay.
+    pub fn rollback(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Rollback> {
+        let Kept { version, mut spec, .. } = self.rollback_target(to, verdict, canary)?;
+        let restrictions = spec.keep_restrictions(&self.in_force(verdict.is_back()), &[]);
+        Some(Rollback { version, spec, restrictions })
+    }
+
+    /// Returns `true` if the current spec has a restriction that its base lacks.
+    pub(crate) fn is_narrower_than_base(&self) -> bool {
+        self.base().is_some_and(|base| self.restrict_base(&mut base.spec.clone()).is_some())
+    }
+
+    /// Returns the restrictions of a failed update that its automatic rollback has kept.
+    pub fn kept_restrictions(&self) -> Option<Restrictions> {
+        if !self.keeps_restrictions || self.failed_labels.is_none() {
+            return None;
+        }
+
+        let base = self.base()?;
+        let original = self.history.iter().rfind(|kept| kept.version == base.version)?;
+        self.restrict_base(&mut original.spec.clone())
+    }
+
+    /// Gives the spec of the base the restrictions of the update.
+    fn restrict_base(&self, base: &mut ServiceSpec) -> Option<Restrictions> {
+        let requested = self.requested();
+        // Routes that survive the rollback need their protection too.
+        if self.changes.is_label_set_alone(HTTPS_LABEL) {
+            base.labels.extend(requested.labels.get(HTTPS_LABEL).map(|routes| (HTTPS_LABEL.into(), routes.clone())));
+        }
+        base.keep_restrictions(&requested, &[])
+    }
+
     /// Returns `true` if the tasks of a revision have completed a rollout.
     pub fn has_worked(&self, revision: u64, verdict: Verdict) -> bool {
         let is_current = verdict == Verdict::Completed && self.spec_revision() == revision;
@@ -161,6 +207,9 @@ impl Service {
             return;
         }
 
+        // The base comes first, because the labels are restored from it.
+        self.add_adapted_base();
+
         let claims: Vec<_> = self.https_claims().collect();
         let labels = self.restored_labels(plan_labels);
         let routes_before = self.spec.https_routes();
@@ -174,8 +223,6 @@ impl Service {
                 self.https_ms.push(claim.map_or(RESTORED_CLAIM_MS, |(.., since_ms)| *since_ms));
             }
         }
-
-        self.add_base_with_kept_secrets();
     }
 
     fn restored_labels(&self, plan_labels: PlanLabels) -> BTreeMap<String, String> {
@@ -207,17 +254,27 @@ impl Service {
         canary::LABELS.contains(&key) || self.changes.is_label_set_alone(key)
     }
 
-    /// Makes the rollback return to the base with the new contents of [`Self::kept_secrets`]. The original base stays
-    /// in the history, because it describes the tasks that the update never reached.
-    fn add_base_with_kept_secrets(&mut self) {
+    /// Makes the rollback return to the base with the new contents of [`Self::kept_secrets`] and the new restrictions.
+    /// The original base stays in the history, because it describes the tasks that the update never reached.
+    fn add_adapted_base(&mut self) {
         let Some(position) = self.history.iter().position(|kept| kept.ended == Ended::Completed) else { return };
-        if self.kept_secrets.is_empty() {
+        if self.kept_secrets.is_empty() && !self.keeps_restrictions {
             return;
         }
 
         let mut base = self.history[position].clone();
-        self.copy_contents(&self.spec.task, &self.kept_secrets, &mut base.spec);
-        base.revision = base.spec.task.revision();
+        if !self.kept_secrets.is_empty() {
+            self.copy_contents(&self.spec.task, &self.kept_secrets, &mut base.spec);
+            base.revision = base.spec.task.revision();
+        }
+        if self.keeps_restrictions {
+            let mut narrowed = base.spec.clone();
+            self.restrict_base(&mut narrowed);
+            // The next write stores this spec, and no node accepts a history with a spec that is too large.
+            if narrowed.check().is_ok() {
+                base.spec = narrowed;
+            }
+        }
         if base != self.history[position] {
             self.history.insert(position, base);
         }

@@ -19,6 +19,7 @@ use crate::wire::extension::{Extensible, Field, extension_field};
 
 pub mod anonymous;
 pub mod changes;
+pub mod clients;
 pub mod container;
 pub mod devices;
 mod digest;
@@ -35,6 +36,7 @@ pub(crate) mod mobility;
 pub mod mounts;
 pub mod network;
 pub(crate) mod port_ranges;
+pub mod restrictions;
 pub mod runtime;
 pub(super) mod settings;
 mod task;
@@ -101,6 +103,8 @@ pub struct Service {
     /// The secrets that an operator has replaced since the base, and that keep their contents in an automatic
     /// rollback.
     pub kept_secrets: BTreeSet<ObjectId>,
+    /// Whether an automatic rollback keeps the [restrictions](ServiceSpec::keep_restrictions) that the base lacks.
+    pub keeps_restrictions: bool,
     /// After an automatic rollback, the labels of the failed update. `spec` then has the restored labels. This field
     /// is not stored but set when the register is read.
     pub failed_labels: Option<BTreeMap<String, String>>,

@@ -1,21 +1,19 @@
 //! The service labels that configure load balancing, published ports and the HTTPS proxy.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use ipnet::IpNet;
+use shoal_cluster::intent::model::service::clients::{ALLOW_LABEL, TRUSTED_PROXIES_LABEL, networks};
 use shoal_cluster::intent::model::service::https::options::PROXY_PROTOCOL_LABEL;
 
 /// A comma-separated list of the networks from which clients may connect.
-pub const ALLOW: &str = "shoal.allow";
+pub const ALLOW: &str = ALLOW_LABEL;
 /// `on` prefers tasks on the node that the client connected to.
 pub const PREFER_LOCAL: &str = "shoal.prefer-local";
 /// `on` sends all connections from one address to the same task.
 pub const SESSIONS: &str = "shoal.sticky";
 /// `on` or `off` declares whether the tasks listen on IPv6.
 pub const IPV6: &str = "shoal.ipv6";
-/// A comma-separated list of the networks whose `X-Forwarded-*` headers the HTTPS proxy keeps.
-const TRUSTED_PROXIES: &str = "shoal.https.trusted-proxies";
 
 type Labels = BTreeMap<String, String>;
 
@@ -39,7 +37,7 @@ pub fn allowed(labels: &Labels) -> Option<Vec<IpNet>> {
 
 /// Returns the networks of the proxies in front of the cluster. An invalid list trusts no proxy.
 pub fn trusted_proxies(labels: &Labels) -> Vec<IpNet> {
-    labels.get(TRUSTED_PROXIES).and_then(|list| networks(list).ok()).unwrap_or_default()
+    labels.get(TRUSTED_PROXIES_LABEL).and_then(|list| networks(list).ok()).unwrap_or_default()
 }
 
 /// Returns the networks that may use the PROXY protocol. An invalid list trusts no load balancer.
@@ -52,8 +50,8 @@ pub fn load_balancers(labels: &Labels) -> Vec<IpNet> {
 /// # Errors
 /// Returns the name of the invalid label and the reason.
 pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
-    for label in [ALLOW, TRUSTED_PROXIES, PROXY_PROTOCOL_LABEL] {
-        labels.get(label).map(|list| networks(list)).transpose().map_err(|reason| (label, reason))?;
+    for label in [ALLOW, TRUSTED_PROXIES_LABEL, PROXY_PROTOCOL_LABEL] {
+        labels.get(label).map(|list| networks(list)).transpose().map_err(|error| (label, error.to_string()))?;
     }
     Ok(())
 }
@@ -61,16 +59,6 @@ pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
 /// Reads a stored value. The API stores only `on` and `off`, and any other word is ignored.
 fn switch(labels: &Labels, label: &str) -> Option<bool> {
     labels.get(label).filter(|value| ["on", "off"].contains(&value.as_str())).map(|value| value == "on")
-}
-
-fn networks(list: &str) -> Result<Vec<IpNet>, String> {
-    let network = |text: &str| {
-        let text = text.trim();
-        let network = text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
-        network
-            .ok_or_else(|| format!("{text:?} is not a network: expected a value such as 192.0.2.0/24 or 2001:db8::/32"))
-    };
-    list.split(',').map(network).collect()
 }
 
 /// Rejects sticky sessions for long port ranges, because each port then needs hundreds of entries in the kernel.

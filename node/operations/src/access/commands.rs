@@ -19,6 +19,7 @@ use super::meaning::{self, canonical};
 use super::ownership::{Ownership, has_prefix};
 use super::privileges::{self, Class};
 use super::{deny, stack_of};
+use crate::describe::rollouts::stack_rollback;
 
 /// The range from which the core chooses published ports.
 const AUTOMATIC_PORTS: Range<u16> = CHOSEN_FIRST..CHOSEN_FIRST + CHOSEN_COUNT;
@@ -277,13 +278,16 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
     let if_failed = if is_unfinished { service.rollback_target(to, Verdict::RolledBack, None) } else { None };
 
     let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
-    targets.try_for_each(|kept| check_spec(ownership, Some(service), &kept.spec))
+    let in_force = ownership.views.in_force(service);
+    targets.try_for_each(|mut kept| {
+        kept.spec.keep_restrictions(&in_force, &[]);
+        check_spec(ownership, Some(service), &kept.spec)
+    })
 }
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
-    let Views { deployments, encrypted, services, .. } = ownership.views;
-    let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
+    let changes = stack_rollback(ownership.views, deployment).changes;
 
     // The services can refer to objects that the same rollback restores.
     let mut views = ownership.views.clone();

@@ -6,11 +6,14 @@ use axum::http::{HeaderMap, Method};
 /// Returns `true` if the response can contain task addresses, and the client is neither shoal's nor Docker's CLI.
 /// `path` has no version prefix.
 pub(crate) fn is_discovery(method: &Method, path: &str, headers: &HeaderMap) -> bool {
-    let is_cli = match headers.get(USER_AGENT) {
-        Some(agent) => agent.as_bytes().starts_with(b"Docker-Client/"),
-        None => headers.get(HOST).is_some_and(|host| host == "shoal"),
-    };
+    let is_docker = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Docker-Client/"));
+    let is_cli = is_docker || is_shoal_client(headers);
     method == Method::GET && !is_cli && matches!(path.split('/').nth(1), Some("tasks" | "containers" | "networks"))
+}
+
+/// Returns `true` if a request comes from shoal's CLI or dashboard.
+pub(crate) fn is_shoal_client(headers: &HeaderMap) -> bool {
+    !headers.contains_key(USER_AGENT) && headers.get(HOST).is_some_and(|host| host == "shoal")
 }
 
 #[cfg(test)]

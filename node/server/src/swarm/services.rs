@@ -190,6 +190,8 @@ async fn check(
     let labels = label_warnings(&spec);
 
     let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
+    let kept_addresses =
+        current.and_then(|current| protection::keep_addresses(&cluster.views(), headers, &current.id, &mut spec));
     check_placeholders(&cluster.views(), current.map(|current| &current.id), &spec)?;
     schedules::check(previous, &spec)?;
     check_access_labels(previous, &spec)?;
@@ -207,6 +209,7 @@ async fn check(
 
     let socket = if previous.is_some_and(mounts_docker_socket) { None } else { docker_socket_warning(&spec) };
     let mut warnings = vec![
+        kept_addresses,
         kept_image,
         image_warning,
         foreign,
@@ -273,11 +276,9 @@ pub(crate) async fn update(
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
         let kept = data_versions::kept_secrets_warning(&cluster.views(), &id, to);
         let unproven = unproven_target_warning(&cluster.views(), &id, to);
-        let before = spec_in_force(&cluster.views(), &id);
+        let restricted = protection::kept_by_rollback(&cluster.views(), &id, to);
         let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
-        let after = spec_in_force(&cluster.views(), &id);
-        let opened = before.zip(after).and_then(|(before, after)| protection::rollback_warning(&before, &after));
-        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(kept).and(unproven).and(opened)));
+        return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(kept).and(unproven).and(restricted)));
     }
 
     let Checked { spec, mut warnings } = check(&volumes, &images, &networks, &headers, Some(&current), spec).await?;
@@ -296,11 +297,6 @@ pub(crate) async fn update(
 
     warnings.extend([replaced, paused, canary, outdated]);
     Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
-}
-
-fn spec_in_force(views: &Views, id: &ServiceId) -> Option<ServiceSpec> {
-    let service = views.service(id)?;
-    Some(views.in_force(service).into_owned())
 }
 
 /// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.

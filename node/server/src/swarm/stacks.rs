@@ -1,6 +1,7 @@
 //! Handles `/shoal/stacks`, and assigns requests to the deployments that they belong to.
 
 mod groups;
+mod storage;
 pub(crate) mod volumes;
 
 use axum::Json;
@@ -19,8 +20,9 @@ use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Views};
 use shoal_operations::cluster::{ClusterAccess, in_deployment};
+use shoal_operations::describe::rollouts::stack_rollback;
 
-use super::{changes, protection};
+use super::changes;
 use crate::http::body::drain;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
@@ -92,11 +94,18 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
     let changes = views.deployments.with_repeated(&deployment);
-    let reversible =
-        views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
+    let rollback = stack_rollback(views, &deployment);
 
     let mut warnings = replaced_since(views, &changes);
-    let mut steps = reversible.iter().map(|undo| step(views, undo, &mut warnings)).collect::<Result<Vec<_>, _>>()?;
+    warnings.extend(rollback.restrictions.iter().map(ToString::to_string));
+    for name in &rollback.passwords {
+        warnings.push(format!(
+            "secret {name} has the passwords of a route, and keeps its contents: to admit the earlier users, run `shoal \
+             secret update {name} FILE`"
+        ));
+    }
+
+    let mut steps = rollback.changes.iter().map(|undo| step(views, undo)).collect::<Result<Vec<_>, _>>()?;
     steps.sort_unstable();
 
     let removed = steps.iter().filter(|step| step.action == RollbackAction::Remove).count();
@@ -142,11 +151,11 @@ fn replaced_since(views: &Views, changes: &[&Undo]) -> Vec<String> {
     warnings
 }
 
-fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
+fn step(views: &Views, undo: &Undo) -> Result<RollbackStep, ApiError> {
     match &undo.change {
-        Deployed::CreatedService(name) => service_step(views, undo, name, warnings),
+        Deployed::CreatedService(name) => service_step(views, undo, name),
         Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
-            service_step(views, undo, &before.spec.name, warnings)
+            service_step(views, undo, &before.spec.name)
         }
         Deployed::Data { kind, data, content } => Ok(data_step(views, *kind, data, content)),
         Deployed::RemovedNetwork(network) => {
@@ -158,7 +167,7 @@ fn step(views: &Views, undo: &Undo, warnings: &mut Vec<String>) -> Result<Rollba
     }
 }
 
-fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<String>) -> Result<RollbackStep, ApiError> {
+fn service_step(views: &Views, undo: &Undo, name: &Name) -> Result<RollbackStep, ApiError> {
     let service = views.services.named(name.as_str());
     let current = service.map(|service| views.in_force(service));
     let tasks = service.map_or_default(|service| views.tasks_of(&service.id));
@@ -170,7 +179,6 @@ fn service_step(views: &Views, undo: &Undo, name: &Name, warnings: &mut Vec<Stri
         Reversal::Remove => (RollbackAction::Remove, Vec::new()),
         Reversal::Create(_) => (RollbackAction::Create, Vec::new()),
         Reversal::Update(spec) => {
-            warnings.extend(current.as_ref().and_then(|current| protection::rollback_warning(current, &spec)));
             let changes = current.map(|current| changes::between(&current, &spec, &views.encrypted, true));
             (RollbackAction::Update, changes.unwrap_or_default())
         }

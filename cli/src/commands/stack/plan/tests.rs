@@ -411,13 +411,20 @@ fn objects_of_other_stacks_are_rejected() {
 }
 
 #[test]
-fn changed_network_is_kept_with_a_note() {
-    let internal = SHOP.replace("front: {}, unused", "front: { internal: true }, unused");
-    let steps = plan(&internal, &deployed(SHOP)).unwrap();
-    assert_eq!(
-        lines(&steps)[1],
-        "keep network shop_front (differs in internal, but networks cannot be changed: remove it first)"
-    );
+fn changed_network_needs_a_new_name() {
+    let file = |keys: &str| SHOP.replace("front: {}, unused", &format!("front: {{ {keys} }}, unused"));
+    for (before, after) in [("", "internal: true"), ("internal: true", ""), ("", "attachable: true")] {
+        let existing = deployed(&file(before));
+        let error = plan_error(&file(after), &existing);
+        assert!(error.contains("add `name: shop_front_2`"), "{error}");
+        plan(&file(&format!("name: shop_front_2, {after}")), &existing).unwrap();
+    }
+
+    let error = plan_error(&file("external: true, name: shop_front, internal: true"), &deployed(SHOP));
+    assert!(error.contains("has outbound access"), "{error}");
+
+    let steps = plan(&file("labels: { tier: front }"), &deployed(SHOP)).unwrap();
+    assert_eq!(lines(&steps)[1], "keep network shop_front (keeps the labels that it was created with)");
 }
 
 #[test]

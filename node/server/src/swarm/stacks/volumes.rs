@@ -16,6 +16,7 @@ use shoal_operations::volumes::VolumeAccess;
 use shoal_operations::volumes::inventories::{self, Inventories};
 
 use super::groups::{self, Decision, Group};
+use super::storage;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
@@ -27,15 +28,22 @@ use crate::swarm::spec::accept_ahead;
 const CHOICE_MAX: Duration = Duration::from_secs(10);
 const CHOICE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `POST /shoal/stacks/{name}/validate`: fails if services with common volumes cannot run on one node.
+/// `POST /shoal/stacks/{name}/validate`: fails if a volume differs from the existing volume of that name, or if
+/// services with common volumes cannot run on one node.
 pub(crate) async fn validate(
     State(node): State<VolumeAccess>,
     Parsed(specs): Parsed<Vec<DockerSpec>>,
 ) -> Result<StatusCode, ApiError> {
     node.cluster.check_manager()?;
-    let specs = accept_all(&node, specs).await?;
-    let mut groups = groups::of(&specs);
     let views = node.cluster.views();
+    let mut errors: BTreeSet<String> = specs.iter().flat_map(|spec| storage::ignored_options(&views, spec)).collect();
+    let specs = accept_all(&node, specs).await?;
+    errors.extend(specs.iter().flat_map(|spec| storage::hidden_data(&views, spec)));
+    if !errors.is_empty() {
+        return Err(ApiError::Conflict(Vec::from_iter(errors).join("\n")));
+    }
+
+    let mut groups = groups::of(&specs);
     groups.retain(|group| group.changes(&views));
 
     let inventories = take_inventories(&node, &groups).await;

@@ -1,0 +1,74 @@
+//! Works out what the rollback of a deployment restores, without widening the access to any service.
+
+use alloc::borrow::Cow;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use super::{Deployed, Replaced, Reversal, Undo};
+use crate::intent::model::object::{DataSpec, ObjectName, Objects};
+use crate::intent::model::service::ServiceSpec;
+use crate::intent::model::service::network::Port;
+use crate::intent::model::service::restrictions::Restrictions;
+
+/// The effect of `stack rollback`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StackRollback {
+    /// The changes to undo.
+    pub changes: Vec<Undo>,
+    pub restrictions: Vec<Restrictions>,
+    /// The secrets that keep the contents which the deployment gave them, because they have the users of a route.
+    pub passwords: Vec<ObjectName>,
+}
+
+impl StackRollback {
+    /// Takes the [reversible](crate::intent::model::table::Table::reversible) changes of a deployment, and the specs
+    /// in force of all services.
+    pub fn new<'a>(
+        mut changes: Vec<Undo>,
+        in_force: impl Iterator<Item = Cow<'a, ServiceSpec>>,
+        secrets: &Objects<DataSpec>,
+    ) -> Self {
+        let specs: BTreeMap<_, _> = in_force.map(|spec| (spec.name.clone(), spec)).collect();
+
+        let mut passwords = Vec::new();
+        changes.retain(|undo| {
+            let mut used = specs.values().filter_map(|spec| spec.password_secret(secrets));
+            let secret = used.find(|secret| undo.change.restores_data(&secret.id));
+            passwords.extend(secret.map(|secret| secret.name.clone()));
+            secret.is_none()
+        });
+
+        // The deployment may have moved a port from one of its services to another.
+        let deployed = changes.iter().filter_map(|undo| specs.get(undo.change.service()?));
+        let ports: Vec<Port> = deployed.flat_map(|spec| spec.endpoint.ports.iter().cloned()).collect();
+
+        let mut restrictions = Vec::new();
+        for undo in &mut changes {
+            let current = undo.change.service().and_then(|name| specs.get(name));
+            restrictions.extend(keep_restrictions(undo, current.map(AsRef::as_ref), &ports));
+        }
+        Self { changes, restrictions, passwords }
+    }
+}
+
+/// Changes a record so that undoing it keeps the restrictions of its service.
+fn keep_restrictions(undo: &mut Undo, current: Option<&ServiceSpec>, ports: &[Port]) -> Option<Restrictions> {
+    match (undo.reversal(current, false), &undo.change, current) {
+        // A later change of a restriction is no obstacle if the rollback keeps it.
+        (Reversal::Update(_) | Reversal::ChangedSince, Deployed::UpdatedService(before), Some(current)) => {
+            let mut spec = before.revert(current);
+            let kept = spec.keep_restrictions(current, ports)?;
+            undo.change = Deployed::UpdatedService(Replaced::new(spec, Some(current)));
+            Some(kept)
+        }
+        // A pruned service returns as it was, but a port that its successor has limited stays limited.
+        (Reversal::Create(mut spec), ..) => {
+            let mut unclaimed = spec.clone();
+            unclaimed.endpoint.ports.retain(|own| ports.iter().all(|port| port.outside() != own.outside()));
+            let kept = spec.keep_restrictions(&unclaimed, ports)?;
+            undo.change = Deployed::RemovedService(Replaced::new(spec, None));
+            Some(kept)
+        }
+        _ => None,
+    }
+}
