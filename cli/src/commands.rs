@@ -412,7 +412,7 @@ async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Resu
         (ClientCommand::Doctor(args), Err(error))
             if matches!(error.downcast_ref(), Some(ClientError::NotRunning(_))) =>
         {
-            return host_check::run(args.fix_firewall, &mut output);
+            return host_check::run(args, Vec::new(), &mut output);
         }
         (ClientCommand::Doctor(_), Ok(client)) if ssh_host(&client).is_some() && client.info().await?.is_waiting() => {
             anyhow::bail!("the node is not in a cluster: run `shoal doctor` on its host, or use `shoal node add`");

@@ -27,6 +27,7 @@ pub mod maps;
 pub mod membership;
 pub mod mutation;
 pub mod name;
+pub mod opening;
 pub mod plan;
 pub mod record;
 pub mod reports;

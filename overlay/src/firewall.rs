@@ -1,5 +1,6 @@
 //! The nftables tables for outbound access, network isolation and load balancing.
 
+pub(crate) mod admission;
 mod batch;
 pub(crate) mod changes;
 mod cleanup;

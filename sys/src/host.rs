@@ -198,14 +198,14 @@ pub struct Assigned {
     pub is_running: bool,
 }
 
-/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses, the overlay's shortcut and
+/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses, the overlay's shortcuts and
 /// the bridges of local networks.
 pub fn assigned() -> impl Iterator<Item = Assigned> {
     use nix::net::if_::InterfaceFlags;
 
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
         let is_listed = entry.flags.contains(InterfaceFlags::IFF_UP)
-            && entry.interface_name != SHORTCUT_INTERFACE
+            && !entry.interface_name.starts_with(SHORTCUT_INTERFACE)
             && !entry.interface_name.starts_with(BRIDGE_PREFIX);
         let address = entry.address.filter(|_| is_listed)?;
         let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);

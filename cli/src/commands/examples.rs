@@ -582,7 +582,10 @@ Examples:
   shoal doctor
 
   # Add the missing rules to ufw or firewalld on every node
-  shoal doctor --fix-firewall";
+  shoal doctor --fix-firewall
+
+  # Also open two published ports without asking
+  shoal doctor --fix-firewall --open 80,443";
 
 pub(super) const PLAN: &str = "\
 Examples:

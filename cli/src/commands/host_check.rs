@@ -2,16 +2,19 @@
 
 use std::process::ExitCode;
 
+use shoal_cluster::opening::Opening;
+
+use super::doctor::DoctorArgs;
 use super::output::Output;
 
 #[cfg(not(feature = "node"))]
-pub(super) fn run(_: bool, _: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) fn run(_: &DoctorArgs, _: Vec<Opening>, _: &mut Output) -> anyhow::Result<ExitCode> {
     anyhow::bail!("this program contains only the client: select a cluster with -H or `shoal context use`")
 }
 
-/// Checks a host whose node is not running or is not in a cluster.
+/// Checks a host whose node is not running or is not in a cluster. `published` has the ports of its containers.
 #[cfg(feature = "node")]
-pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) fn run(doctor: &DoctorArgs, published: Vec<Opening>, output: &mut Output) -> anyhow::Result<ExitCode> {
     use std::path::Path;
     use std::process::Command;
 
@@ -45,7 +48,7 @@ pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<Exi
     }
     // Only root can read the rules. Other users have already been told to use sudo.
     if nix::unistd::geteuid().is_root() {
-        problems.extend(check_firewall(&args, fix_firewall, output)?);
+        problems.extend(check_firewall(&args, doctor, published, output)?);
         // A node runs without these features, so they must not stop `shoal node add`.
         for limitation in limitations(existing_directory, args.limits_where_possible) {
             output.warning(limitation);
@@ -60,18 +63,32 @@ pub(super) fn run(fix_firewall: bool, output: &mut Output) -> anyhow::Result<Exi
     Ok(ExitCode::FAILURE)
 }
 
-/// Returns the problems with ufw and firewalld, after adding the missing rules if `fix` is set.
+/// Returns the problems with other firewalls, after adding the missing rules if that was requested.
 #[cfg(feature = "node")]
-fn check_firewall(args: &shoal_node::UpArgs, fix: bool, output: &mut Output) -> anyhow::Result<Vec<String>> {
-    let needs = shoal_overlay::host_firewall::Needs {
+fn check_firewall(
+    args: &shoal_node::UpArgs,
+    doctor: &DoctorArgs,
+    published: Vec<Opening>,
+    output: &mut Output,
+) -> anyhow::Result<Vec<String>> {
+    use anyhow::Context;
+    use shoal_api::firewall::FirewallPorts;
+    use shoal_overlay::host_firewall::{Needs, closed_container_ports};
+
+    let mut needs = Needs {
         cluster_port: args.listen.port(),
+        published,
         nodes: vec![args.listen.ip()],
         interface: Some(args.interface.clone()),
         ..Default::default()
     };
-    if !fix {
-        return Ok(needs.findings());
+    if !doctor.fix_firewall {
+        return Ok([needs.findings(), closed_container_ports()?].concat());
     }
+
+    let closed = needs.closed().context("cannot read the firewall")?;
+    let ports = FirewallPorts { published: needs.published.clone(), closed, error: None };
+    needs.approved = doctor.ports.choose(&[("this host".to_owned(), ports)].into(), output)?.approved;
 
     let mut commands = Vec::new();
     let applied = needs.apply(&mut commands);
@@ -83,7 +100,7 @@ fn check_firewall(args: &shoal_node::UpArgs, fix: bool, output: &mut Output) -> 
         Err(error) => return Ok(vec![format!("cannot change the firewall: {:#}", anyhow::Error::new(error))]),
     };
 
-    let findings = needs.findings();
+    let findings = [needs.findings(), closed_container_ports()?].concat();
     for note in notes.iter().filter(|note| !findings.contains(note)) {
         output.line(&format!("Note: {note}"))?;
     }

@@ -216,7 +216,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/failover/delay", get(failover::delay).merge(post(failover::set_delay)))
         .route("/shoal/usage", get(status::usage))
         .route("/shoal/doctor", get(doctor::examine))
-        .route("/shoal/doctor/firewall", post(firewall::fix))
+        .route("/shoal/doctor/firewall", get(firewall::ports).post(firewall::fix))
         .route("/shoal/conflicts", get(conflicts::list))
         .route("/shoal/plan", get(plan::plan))
         .route("/shoal/ports", get(ports::conditions))

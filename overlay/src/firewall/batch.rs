@@ -43,8 +43,16 @@ pub(super) fn apply(netfilter: &mut Netfilter, changes: &Changes) -> io::Result<
     apply_to(TABLE, netfilter, changes)
 }
 
+/// Applies changes through a socket that is opened on demand. Returns `false` if that fails, in which case the tables
+/// must be created again.
+pub(super) fn try_apply(table: &str, socket: &mut Option<Netfilter>, changes: &Changes) -> bool {
+    *socket = socket.take().or_else(|| Netfilter::open().ok());
+    socket.take_if(|netfilter| apply_to(table, netfilter, changes).is_err());
+    socket.is_some()
+}
+
 /// Like [`apply`], but for the tables with another name.
-pub(super) fn apply_to(table: &str, netfilter: &mut Netfilter, changes: &Changes) -> io::Result<()> {
+fn apply_to(table: &str, netfilter: &mut Netfilter, changes: &Changes) -> io::Result<()> {
     let mut requests: Vec<Request> = changes.new_chains.iter().flat_map(|chain| add_chain(table, chain)).collect();
 
     for (&(verb, family, set), elements) in &changes.elements {
@@ -147,8 +155,8 @@ pub(super) fn counters(table: &str, netfilter: &mut Netfilter) -> io::Result<BTr
 }
 
 /// Returns `true` if one of our sets exists and is not empty.
-pub(super) fn has_elements(netfilter: &mut Netfilter, family: Family, set: &str) -> io::Result<bool> {
-    let request = request(TABLE, libc::NFT_MSG_GETSETELEM, 0, family, &[string(NFTA_SET_ELEM_LIST_SET, set)]);
+pub(super) fn has_elements(table: &str, netfilter: &mut Netfilter, family: Family, set: &str) -> io::Result<bool> {
+    let request = request(table, libc::NFT_MSG_GETSETELEM, 0, family, &[string(NFTA_SET_ELEM_LIST_SET, set)]);
     let mut found = false;
     let listed = netfilter.dump(&request, |list| {
         found |= find(list, NFTA_SET_ELEM_LIST_ELEMENTS).is_some_and(|elements| !elements.is_empty());

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::address::{Block, Pool, Protocol};
 
+use super::admission;
 use super::load_balancer::SPARE_DNS_PORT;
 use super::local::BRIDGE_GROUP;
 use super::managed::{Access, FirewallError, Grant, Interfaces, Managed};
@@ -124,8 +125,11 @@ pub(super) struct Listing {
 impl Listing {
     /// Lists the rules in the caller's network namespace. This call blocks.
     pub(super) fn of_host(pool: Pool, own: &Block) -> Result<Self, FirewallError> {
+        Self::with_pools([pool.to_string(), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))])
+    }
+
+    fn with_pools(pools: [String; 2]) -> Result<Self, FirewallError> {
         let text = nft::ruleset()?;
-        let pools = [pool.to_string(), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))];
         Ok(Self {
             managed: Managed::find(Some(&text))?,
             interfaces: Interfaces::read(&[])?,
@@ -165,13 +169,7 @@ impl Listing {
 
     /// Returns a warning for each blocked published port. `knocked` is the listing of our `knocked` sets.
     pub(super) fn closed_ports(&self, knocked: &str) -> Vec<String> {
-        let words: Vec<&str> = knocked.split_whitespace().collect();
-        let ports = words.windows(3).filter_map(|words| match *words {
-            [protocol @ ("tcp" | "udp"), ".", port] => Some((port.parse::<u16>().ok()?, protocol)),
-            _ => None,
-        });
-
-        let ports: BTreeSet<_> = ports.collect();
+        let ports = listed_ports(knocked);
         ports.into_iter().flat_map(|(port, protocol)| self.closed_port(protocol, port)).take(NAMED_MAX).collect()
     }
 
@@ -310,6 +308,27 @@ fn drops_everything(words: &[&str]) -> bool {
 pub(super) fn forget_closed_ports() {
     // The sets do not exist outside a cluster, and their elements also expire.
     let _ = nft::load("flush set ip shoal knocked\nflush set ip6 shoal knocked\n");
+    admission::forget_knocked();
+}
+
+/// Returns a warning for each port of a standalone container at which a firewall has blocked all recent clients. In a
+/// cluster, the node reports these ports by itself. This call blocks.
+pub fn closed_container_ports() -> Result<Vec<String>, FirewallError> {
+    let knocked = admission::knocked();
+    if knocked.is_empty() {
+        return Ok(Vec::new());
+    }
+    Ok(Listing::with_pools(Default::default())?.closed_ports(&knocked))
+}
+
+/// Returns the number and the protocol of each port in the listing of a set.
+pub(super) fn listed_ports(listing: &str) -> BTreeSet<(u16, &str)> {
+    let words: Vec<&str> = listing.split([',', ' ', '\t', '\n']).filter(|word| !word.is_empty()).collect();
+    let ports = words.windows(3).filter_map(|words| match *words {
+        [protocol @ ("tcp" | "udp"), ".", port] => Some((port.parse().ok()?, protocol)),
+        _ => None,
+    });
+    ports.collect()
 }
 
 /// Tracks whether traffic passes the other firewalls.

@@ -5,9 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use shoal_sys::error_chain::chain;
+
+use super::admission::{ADMITTED_GROUP, Admission};
 use super::batch::Fingerprint;
 use super::changes::{Changes, Family, Field, Value, map_difference, set_difference};
 use super::load_balancer::SPARE_DNS_PORT;
+use super::managed::FirewallError;
 use super::netlink::Netfilter;
 use super::rules::{TASK_GROUP, link_groups};
 use super::{batch, conntrack, nft};
@@ -20,7 +24,8 @@ use crate::packet::{TCP, UDP};
 pub(crate) const BRIDGE_GROUP: u32 = TASK_GROUP + 3;
 /// The interface group of the ports of bridges.
 pub(crate) const PORT_GROUP: u32 = TASK_GROUP + 4;
-/// The conntrack mark of connections to the published ports of containers.
+/// The conntrack mark of the connections that the table for tasks must let pass: to the published ports of containers,
+/// and from chosen containers to the cloud metadata service.
 pub(super) const PUBLISHED_MARK: u32 = 0x0400_0000;
 
 pub(super) const NAME: &str = "shoal_local";
@@ -36,6 +41,8 @@ pub struct LocalPolicy {
     /// The bridges, by interface index.
     pub bridges: BTreeMap<u32, BridgePolicy>,
     pub ports: BTreeSet<PortForward>,
+    /// The addresses of the containers that may access the cloud metadata service.
+    pub metadata: BTreeSet<IpAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +64,12 @@ pub struct PortForward {
     pub container: SocketAddr,
 }
 
+impl PortForward {
+    fn protocol(self) -> u8 {
+        if self.is_udp { UDP } else { TCP }
+    }
+}
+
 /// The tables could not be loaded or removed. They are unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot change the firewall rules for containers: {0}")]
@@ -69,17 +82,30 @@ pub struct LocalFirewall {
     netfilter: Option<Netfilter>,
     loaded: Option<LocalPolicy>,
     fingerprint: Fingerprint,
+    admission: Admission,
+    admission_error: Option<FirewallError>,
 }
 
 impl LocalFirewall {
     /// Returns `true` if this policy was the last to be applied.
     pub fn has(&self, policy: &LocalPolicy) -> bool {
-        self.loaded.as_ref() == Some(policy)
+        self.loaded.as_ref() == Some(policy) && self.admission.is_known()
+    }
+
+    /// Fails if the kernel does not forward the external clients of the last policy.
+    pub fn check_admission(&self) -> Result<(), RulesError> {
+        let Some(error) = &self.admission_error else { return Ok(()) };
+        Err(RulesError(format!("{}; containers do not see the addresses of their clients", chain(error))))
     }
 
     /// Applies a policy. This call blocks.
     pub fn apply(&mut self, next: LocalPolicy) -> Result<(), RulesError> {
-        let current = self.loaded.take().filter(|current| self.change(&current.changes(&next)));
+        // The daemon's proxy serves the clients if this fails, so containers can still start. It comes first, so that
+        // no client reaches the proxy while the tables of an earlier daemon are replaced.
+        let ports = next.ports.iter().map(|port| (port.protocol(), port.host)).collect();
+        self.admission_error = self.admission.apply(ports, &mut self.netfilter).err();
+
+        let current = self.loaded.take().filter(|current| *current == next || self.change(&current.changes(&next)));
         if current.is_none() {
             nft::load(&next.script()).map_err(|error| RulesError(error.to_string()))?;
             self.fingerprint = Fingerprint::read(NAME, FAMILIES);
@@ -108,6 +134,7 @@ impl LocalFirewall {
             tracing::warn!(%error, "containers have no outbound access");
         }
 
+        self.admission.check(changed);
         let is_damaged = changed.has_packet_rules() && self.fingerprint.is_damaged();
         let is_missing = changed.is_empty() && !batch::has_named_table(NAME, Family::Inet);
         if (is_damaged || is_missing) && self.loaded.take().is_some() {
@@ -118,14 +145,13 @@ impl LocalFirewall {
     /// Removes the tables if they exist. This call blocks.
     pub fn remove(&mut self) -> Result<(), RulesError> {
         *self = Self::default();
+        self.admission.remove().map_err(|error| RulesError(chain(&error)))?;
         nft::load(REMOVE).map_err(|error| RulesError(error.to_string()))
     }
 
     /// Applies changes over netlink. Returns `false` if that fails, in which case the tables must be created again.
     fn change(&mut self, changes: &Changes) -> bool {
-        self.netfilter = self.netfilter.take().or_else(|| Netfilter::open().ok());
-        self.netfilter.take_if(|netfilter| batch::apply_to(NAME, netfilter, changes).is_err());
-        self.netfilter.is_some()
+        batch::try_apply(NAME, &mut self.netfilter, changes)
     }
 }
 
@@ -134,6 +160,7 @@ impl LocalPolicy {
         let words = [
             ("BRIDGES", BRIDGE_GROUP.to_string()),
             ("PORTS", PORT_GROUP.to_string()),
+            ("ADMITTED", ADMITTED_GROUP.to_string()),
             ("LINKS", link_groups()),
             ("RESOLVER", RESOLVER.to_string()),
             ("DNS_PORT", SPARE_DNS_PORT.to_string()),
@@ -161,9 +188,13 @@ impl LocalPolicy {
             }
         }
 
-        for (verb, PortForward { is_udp, host, container }) in set_difference(&self.ports, &next.ports) {
-            let protocol = Field::Protocol(if *is_udp { UDP } else { TCP });
-            let key = [Field::Address(host.ip()), protocol, Field::Port(host.port())];
+        for (verb, address) in set_difference(&self.metadata, &next.metadata) {
+            let set = if address.is_ipv4() { "metadata4" } else { "metadata6" };
+            changes.push(verb, Family::Inet, set, &[Field::Address(*address)], Value::None);
+        }
+
+        for (verb, port @ PortForward { host, container, .. }) in set_difference(&self.ports, &next.ports) {
+            let key = [Field::Address(host.ip()), Field::Protocol(port.protocol()), Field::Port(host.port())];
             let (addresses, ports, key) = match (host.ip().is_unspecified(), host.is_ipv4()) {
                 (true, true) => ("any_address4", "any_port4", &key[1..]),
                 (true, false) => ("any_address6", "any_port6", &key[1..]),
@@ -193,7 +224,8 @@ mod tests {
                 let container = if host.is_ipv4() { "172.17.0.2:8080" } else { "[fd00::2]:8080" };
                 PortForward { is_udp: true, host, container: container.parse().unwrap() }
             });
-            let policy = LocalPolicy { bridges: [(7, bridge)].into(), ports: ports.into() };
+            let policy =
+                LocalPolicy { bridges: [(7, bridge)].into(), ports: ports.into(), metadata: [resolver].into() };
 
             let mut firewall = LocalFirewall::default();
             firewall.apply(policy.clone()).unwrap();

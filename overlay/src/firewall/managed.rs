@@ -3,7 +3,7 @@
 //! Both firewalls are recognised from the rules in the kernel, so an inactive firewall is left alone. The
 //! commands match interfaces instead of addresses. They cover both IP versions, and work before a cluster exists.
 //! A command that might admit someone whom a rule of the operator keeps out is printed instead of run. That rule may
-//! be in force or only saved.
+//! be in force or only saved. A published port is opened only with the operator's consent.
 
 mod access;
 mod firewalld;
@@ -19,6 +19,7 @@ use std::process::Child;
 
 use parking_lot::Mutex;
 use shoal_cluster::address::Protocol;
+use shoal_cluster::opening::Opening;
 use shoal_sys::error_chain::chain;
 
 pub(super) use self::access::{Access, Grant};
@@ -27,11 +28,14 @@ pub(super) use self::interfaces::Interfaces;
 use self::ports::{Port, PortRange};
 use self::ufw::{InterfaceCommands, Ufw};
 use super::foreign;
+pub use super::foreign::closed_container_ports;
 use super::nft::{self, NftError};
 use crate::link::netlink::LinkError;
 
 /// The maximum number of port ranges that are opened in one pass.
 const RANGES_MAX: usize = 64;
+/// The maximum number of findings about the closed ports of one firewall.
+const CLOSED_MAX: usize = 16;
 
 /// Only the operator may enable IPv6, because it would admit clients to whom the existing rules do not apply.
 const UFW_DROPS_IPV6: &str = "ufw drops all IPv6 packets, also between tasks, and shoal does not enable IPv6 because \
@@ -62,7 +66,9 @@ pub enum FirewallError {
 pub struct Needs {
     /// The TCP and UDP port for other nodes.
     pub cluster_port: u16,
-    pub published: BTreeSet<(Protocol, u16)>,
+    pub published: Vec<Opening>,
+    /// The published ports that the operator has agreed to open.
+    pub approved: Vec<Opening>,
     /// The addresses of the cluster's nodes. They show on which interfaces other nodes connect.
     pub nodes: Vec<IpAddr>,
     /// The name of a TUN that does not exist yet.
@@ -72,8 +78,11 @@ pub struct Needs {
 /// The result of comparing one firewall with the needs of a node.
 #[derive(Debug, Default)]
 struct Review {
-    /// The commands for the missing rules. No word in them needs quotes.
+    /// The commands for the missing rules. Quotes enclose only whole words.
     commands: Vec<String>,
+    /// The published ports that the firewall closes by default, and that the operator has not agreed to open. Each has
+    /// the command that keeps it closed on purpose.
+    closed: Vec<(Opening, String)>,
     /// The missing rules that only the operator can choose.
     problems: Vec<String>,
     /// The rules that are left out because the operator has limited that traffic. Nothing may be missing.
@@ -100,9 +109,23 @@ impl Needs {
                     "{name} lacks rules that shoal needs: run `shoal doctor --fix-firewall`, or type `{commands}`"
                 ));
             }
+            for (opening, deny) in review.closed.iter().take(CLOSED_MAX) {
+                findings.push(format!(
+                    "{name} closes the published port {opening}: to open it to {}, run `shoal doctor --fix-firewall \
+                     --open {}`, or to keep it closed, type `{deny}`",
+                    opening.audience(),
+                    opening.ports()
+                ));
+            }
             findings.extend(review.problems);
         }
         findings
+    }
+
+    /// Returns the published ports that [`Self::apply`] would open if they were approved. This call blocks.
+    pub fn closed(&self) -> Result<Vec<Opening>, FirewallError> {
+        let closed = self.reviews()?.into_iter().flat_map(|(_, review)| review.closed);
+        Ok(Opening::join(closed.map(|(opening, _)| opening)))
     }
 
     /// Adds the missing rules permanently, and appends each successful command to `done`. Returns a note about each
@@ -150,7 +173,7 @@ impl Needs {
 
             // The firewalls' programs start slowly, so the saved rules are read only before a change.
             let mut review = firewall.review(self, &interfaces)?;
-            if !review.commands.is_empty() {
+            if !review.commands.is_empty() || !review.closed.is_empty() {
                 firewall.add_saved(&run(firewall.list_saved_command())?, &interfaces);
                 review = firewall.review(self, &interfaces)?;
             }
@@ -199,12 +222,12 @@ impl Managed {
 
     /// Returns `true` if `--fix-firewall` would add rules for our interfaces.
     pub(super) fn can_allow_interfaces(&self, interfaces: &Interfaces) -> bool {
-        !self.allow_interfaces(interfaces, &BTreeSet::new()).safe.is_empty()
+        !self.allow_interfaces(interfaces).safe.is_empty()
     }
 
-    fn allow_interfaces(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> InterfaceCommands {
+    fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
         match self {
-            Self::Ufw(ufw) => ufw.allow_interfaces(interfaces, served),
+            Self::Ufw(ufw) => ufw.allow_interfaces(interfaces),
             Self::Firewalld(firewalld) => {
                 InterfaceCommands { safe: firewalld.allow_interfaces(interfaces), withheld: Vec::new() }
             }
@@ -244,8 +267,7 @@ impl Managed {
 
     fn review(&self, needs: &Needs, interfaces: &Interfaces) -> Result<Review, FirewallError> {
         let cluster = needs.cluster_ports();
-        let served: BTreeSet<Port> = needs.published.iter().copied().chain(cluster).collect();
-        let InterfaceCommands { safe, withheld } = self.allow_interfaces(interfaces, &served);
+        let InterfaceCommands { safe, withheld } = self.allow_interfaces(interfaces);
         if !safe.is_empty()
             && let Some(name) = &interfaces.similar
         {
@@ -260,7 +282,7 @@ impl Managed {
         }
 
         let mut groups: BTreeMap<Access, BTreeSet<Port>> = BTreeMap::new();
-        for port in served {
+        for port in self.review_published(needs, interfaces, &mut review).into_iter().chain(cluster) {
             groups.entry(self.access(port, interfaces)).or_default().insert(port);
         }
         for (access, group) in groups {
@@ -283,6 +305,40 @@ impl Managed {
             }
         }
         Ok(review)
+    }
+
+    /// Handles the closed ports that lack consent or have restrictions, and returns all other published ports.
+    fn review_published(&self, needs: &Needs, interfaces: &Interfaces, review: &mut Review) -> Vec<Port> {
+        let mut others = Vec::new();
+        let mut restricted = Vec::new();
+        let mut unapproved = Vec::new();
+        for opening in needs.published.iter().flat_map(Opening::split) {
+            let port = (opening.protocol, opening.first);
+            if self.access(port, interfaces) != Access::Closed {
+                others.push(port);
+            } else if !needs.approved.iter().any(|approved| approved.covers(&opening)) {
+                unapproved.push(opening);
+            } else if opening.is_restricted() {
+                restricted.push(opening);
+            } else {
+                others.push(port);
+            }
+        }
+
+        for opening in Opening::join(restricted) {
+            review.commands.extend(match self {
+                Self::Ufw(_) => ufw::open_restricted(&opening),
+                Self::Firewalld(firewalld) => firewalld.open_restricted(&opening, interfaces),
+            });
+        }
+        for opening in Opening::join(unapproved) {
+            let deny = match self {
+                Self::Ufw(_) => format!("ufw deny {}", PortRange::from(&opening).format(':')),
+                Self::Firewalld(firewalld) => firewalld.deny(&opening, interfaces).join(" && "),
+            };
+            review.closed.push((opening, deny));
+        }
+        others
     }
 
     /// Adds what is to be done about ports that have the same access.
@@ -312,12 +368,23 @@ impl Managed {
 /// Runs a command without a shell, and returns its standard output.
 fn run(command: &str) -> Result<String, FirewallError> {
     let (program, arguments) = command.split_once(' ').unwrap_or((command, ""));
-    let arguments: Vec<&str> = arguments.split_whitespace().collect();
-
-    let reason = match nft::spawn(program, &arguments).and_then(Child::wait_with_output) {
+    let reason = match nft::spawn(program, &words(arguments)).and_then(Child::wait_with_output) {
         Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(output) => format!("{:.300} ({})", String::from_utf8_lossy(&output.stderr).trim(), output.status),
         Err(error) => error.to_string(),
     };
     Err(FirewallError::Command { command: command.to_owned(), reason })
+}
+
+/// Splits a line at its spaces, except between single quotes.
+fn words(line: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (index, part) in line.split('\'').enumerate() {
+        if index.is_multiple_of(2) {
+            words.extend(part.split_whitespace());
+        } else {
+            words.push(part);
+        }
+    }
+    words
 }

@@ -16,7 +16,7 @@ use super::changes::{Family, TABLE};
 use super::foreign::{self, DropDetector, Listing};
 use super::netlink::Netfilter;
 use super::worker::Applied;
-use super::{batch, local, nft};
+use super::{admission, batch, local, nft};
 use crate::warnings::Warnings;
 
 /// How often the counters and sets are checked.
@@ -71,7 +71,7 @@ impl Monitor {
 
         // Use one call per family, because nft 1.0.6 finds only the last table that a call lists from.
         let knocked = |family| nft::run(&["list", "set", family, "shoal", "knocked"], "").unwrap_or_default();
-        let closed = listing.closed_ports(&["ip", "ip6"].map(knocked).concat());
+        let closed = listing.closed_ports(&(["ip", "ip6"].map(knocked).concat() + &admission::knocked()));
         self.warnings.set([listing.warnings(&self.drop_detector.blocked), closed].concat());
         self.listing = Some(listing);
     }
@@ -82,8 +82,9 @@ impl Monitor {
         let mut counters = batch::counters(TABLE, &mut netfilter)?;
         counters.extend(batch::counters(local::NAME, &mut netfilter)?);
         let drops = self.drop_detector.update(&counters);
-        let mut has_closed_port = |family| batch::has_elements(&mut netfilter, family, "knocked");
-        Ok(drops || has_closed_port(Family::V4)? || has_closed_port(Family::V6)?)
+        let closes_container = admission::has_knocked(&mut netfilter)?;
+        let mut has_closed_port = |family| batch::has_elements(TABLE, &mut netfilter, family, "knocked");
+        Ok(drops || closes_container || has_closed_port(Family::V4)? || has_closed_port(Family::V6)?)
     }
 }
 

@@ -7,14 +7,13 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{RouteMessageBuilder, RuleMessageBuilder};
 use shoal_cluster::address::Pool;
 
-use crate::firewall::load_balancer::{CLIENT_MARK, SHORTCUT_MARK};
+use crate::firewall::load_balancer::CLIENT_MARK;
 use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
 use crate::link::sysctl;
 
-/// The routing table for the route to the TUN. The number is random, because tables have no registry.
-const TABLE: u32 = 0x5ea1_9d3e;
-/// The routing table for the route to the shortcut.
-const SHORTCUT_TABLE: u32 = TABLE + 1;
+/// The routing table for the route to the TUN. The number is random, because tables have no registry. The tables
+/// of the shortcuts follow it.
+pub(super) const TABLE: u32 = 0x5ea1_9d3e;
 /// systemd-networkd deletes all rules that it does not know, unless they have this protocol.
 const PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
 /// Takes precedence over the rule for the main table, which has priority 32766.
@@ -52,11 +51,11 @@ fn jumbo(mut route: RouteMessage) -> RouteMessage {
     route
 }
 
-/// Gives IPv6 clients a route through the shortcut. Only the reverse path filters of other firewalls look it up.
-pub(crate) async fn set_for_shortcut(netlink: &Netlink, receiver: u32) -> Result<(), LinkError> {
-    let route = RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(receiver).table_id(SHORTCUT_TABLE);
+/// Gives IPv6 clients a route through a shortcut. Only the reverse path filters of other firewalls look it up.
+pub(crate) async fn set_for_shortcut(netlink: &Netlink, receiver: u32, mark: u32, table: u32) -> Result<(), LinkError> {
+    let route = RouteMessageBuilder::<Ipv6Addr>::new_static().output_interface(receiver).table_id(table);
     netlink.set_route("external clients", route.build()).await?;
-    set_mark_rule(netlink, RuleMessageBuilder::<Ipv6Addr>::new(), SHORTCUT_MARK, SHORTCUT_TABLE).await
+    set_mark_rule(netlink, RuleMessageBuilder::<Ipv6Addr>::new(), mark, table).await
 }
 
 /// Selects a routing table for the packets that have a mark.

@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::OverlayError;
 use crate::firewall::rules::TUN_GROUP;
-use crate::ingress::{routes, shortcut};
+use crate::ingress::routes;
+use crate::ingress::shortcut::Shortcut;
 use crate::link::mtu::TaskMtu;
 use crate::link::netlink::{LinkError, Netlink};
 use crate::link::notifications::{Changed, HostWatcher};
@@ -263,7 +264,7 @@ impl Worker {
         self.route(networks).await?;
         routes::set(&self.netlink, self.interface, self.pool).await?;
         if self.has_shortcut {
-            self.shortcut = Some(shortcut::set(&self.netlink, block).await?);
+            self.shortcut = Some(Shortcut::SERVICES.set(&self.netlink, block.node().v4).await?);
         }
         self.checked = Some(Instant::now());
         Ok(())
@@ -311,7 +312,7 @@ impl Worker {
             }
             Request::RemoveShortcut => {
                 self.has_shortcut = false;
-                shortcut::remove(&self.netlink).await
+                Shortcut::SERVICES.remove(&self.netlink).await
             }
         }
     }

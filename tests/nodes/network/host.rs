@@ -69,6 +69,9 @@ impl Site {
             host.ok(&format!("image load {}", archive.display()))?;
             let options = format!("--name web{number} --constraint node.hostname==node{number} -p 808{number}:80");
             let options = format!("{options} --label shoal.ipv6=on");
+            // Only the router may use the second service, so a firewall needs narrower rules for it.
+            let allow = format!("--label shoal.allow={},2001:db8::/64", self.router.node.address);
+            let options = if number == 2 { format!("{options} {allow}") } else { options };
             host.ok(&format!("service create --detach --no-resolve-image {options} web:1 {SERVE}"))?;
             host.ok("network create --driver bridge -o com.docker.network.bridge.name=br-solo named")?;
             host.ok(&format!("run --detach --name solo -p 8090:80 web:1 {SERVE}"))?;

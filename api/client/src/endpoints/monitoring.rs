@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use shoal_api::alerts::{AddReceiver, ReceiverAdded, ShownReceiver};
 use shoal_api::audit::AuditEntries;
 use shoal_api::dashboard::{Link, NewLink};
-use shoal_api::firewall::FirewallFix;
+use shoal_api::firewall::{FirewallChange, FirewallFix, FirewallPorts};
 use shoal_api::problems::Problem;
 use shoal_api::requests::RequestEntries;
 use shoal_api::resources::{ClusterContainers, ClusterResources};
@@ -37,9 +37,18 @@ impl Client {
         self.get(&["shoal", "doctor"]).parse().await
     }
 
+    /// Returns the published ports of all nodes, or of one node. The keys are node names.
+    pub async fn firewall_ports(&self, node: Option<&str>) -> Result<BTreeMap<String, FirewallPorts>> {
+        self.get(&["shoal", "doctor", "firewall"]).query_each("node", node).parse().await
+    }
+
     /// Adds the missing rules to the firewalls of all nodes, or of one node. The keys are node names.
-    pub async fn fix_firewall(&self, node: Option<&str>) -> Result<BTreeMap<String, FirewallFix>> {
-        self.post(&["shoal", "doctor", "firewall"]).query_each("node", node).parse().await
+    pub async fn fix_firewall(
+        &self,
+        node: Option<&str>,
+        change: &FirewallChange,
+    ) -> Result<BTreeMap<String, FirewallFix>> {
+        self.post(&["shoal", "doctor", "firewall"]).query_each("node", node).json(change).parse().await
     }
 
     pub async fn conflicts(&self) -> Result<Vec<Conflict>> {

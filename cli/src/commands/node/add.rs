@@ -62,9 +62,12 @@ pub struct AddArgs {
     /// or a release archive in its directory].
     #[arg(long, env = "SHOAL_NODE_BINARY", value_name = "FILE")]
     binary: Vec<PathBuf>,
-    /// Add the rules that shoal needs to the machine's ufw or firewalld, and open the published ports.
+    /// Add the rules that shoal needs to the machine's ufw or firewalld. A published port is opened only if you confirm
+    /// it on a terminal or name it with `--open`.
     #[arg(long)]
     fix_firewall: bool,
+    #[command(flatten)]
+    ports: doctor::OpenArgs,
     /// Do not check the machine with `shoal doctor`.
     #[arg(long)]
     skip_checks: bool,
@@ -110,7 +113,7 @@ pub(in crate::commands) async fn run(
         if let Err(error) = record_address(manager, standing, &session.host).await {
             output.warning(format!("cannot store the SSH address in the node's label {ADDRESS_LABEL}: {error:#}"));
         }
-        if args.fix_firewall && !open_published_ports(&client, standing, output).await {
+        if args.fix_firewall && !open_published_ports(&client, standing, &args.ports, output).await {
             code = ExitCode::FAILURE;
         }
     }
@@ -149,14 +152,19 @@ async fn record_address(manager: &Client, standing: &Standing, host: &SshHost) -
     Ok(())
 }
 
-/// Opens the cluster's published ports, which the node did not know before it joined. Returns `true` on success.
-async fn open_published_ports(client: &Client, standing: &Standing, output: &mut Output) -> bool {
+/// Offers to open the cluster's published ports, which the node did not know before it joined. Returns `true` on success.
+async fn open_published_ports(
+    client: &Client,
+    standing: &Standing,
+    ports: &doctor::OpenArgs,
+    output: &mut Output,
+) -> bool {
     let started = Instant::now();
     while started.elapsed() < LISTED_TIMEOUT && !client.status().await.is_ok_and(|status| status.node.settled) {
         sleep(POLL_INTERVAL).await;
     }
 
-    doctor::fix_firewall(client, Some(&standing.name), output).await.unwrap_or_else(|error| {
+    doctor::fix_firewall(client, Some(&standing.name), ports, output).await.unwrap_or_else(|error| {
         output.warning(format!("the node was added, but its firewall may block published ports: {error:#}"));
         false
     })

@@ -97,9 +97,10 @@ impl Doctor {
     }
 
     fn test_firewalls(&self) -> Vec<String> {
-        let containers = self.standalone.upgrade().map(|standalone| standalone.networks.one_process_per_network());
-        let needs = firewall::needs(&self.views.borrow(), &self.overlay);
-        [self.overlay.test_firewalls(containers.unwrap_or_default()), needs.findings()].concat()
+        let Some(standalone) = self.standalone.upgrade() else { return vec!["the node is stopping".to_owned()] };
+        let views = Arc::clone(&self.views.borrow());
+        let needs = firewall::needs(&views, &self.overlay, &standalone);
+        [self.overlay.test_firewalls(standalone.networks.one_process_per_network()), needs.findings()].concat()
     }
 
     fn findings(&self, without_tunnel: impl IntoIterator<Item = NodeId>) -> Vec<String> {

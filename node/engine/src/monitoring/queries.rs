@@ -8,10 +8,12 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shoal_api::firewall::FirewallChange;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
 use shoal_overlay::Overlay;
+use shoal_overlay::host_firewall::Needs;
 use shoal_sys::readers;
 use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::timeout;
@@ -53,8 +55,10 @@ pub enum Query {
     CopyAudit { after: u64, lines: Vec<Line> },
     /// Returns entries of the logs of the node's HTTPS proxy.
     Requests(requests::Filter),
+    /// Returns the published ports, and which of them ufw or firewalld closes.
+    FirewallPorts,
     /// Adds the missing rules to ufw or firewalld.
-    FixFirewall,
+    ChangeFirewall(FirewallChange),
     /// Returns the paths of the node's tunnels.
     Paths,
     /// Returns the request counts of the node's HTTPS proxy, for one service or for all.
@@ -105,7 +109,8 @@ impl Queries {
             return Err(QueryError::Down);
         }
 
-        let limit = if matches!(query, Query::FixFirewall) { FIREWALL_TIMEOUT } else { TIMEOUT };
+        let is_slow = matches!(query, Query::FirewallPorts | Query::ChangeFirewall(_));
+        let limit = if is_slow { FIREWALL_TIMEOUT } else { TIMEOUT };
         let query = serde_json::to_vec(query).map_err(|error| QueryError::Failed(error.to_string()))?;
         let response = match timeout(limit, (self.send)(node, query)).await {
             Ok(Ok(response)) => response,
@@ -204,6 +209,12 @@ impl QueryHandler {
         Arc::clone(&self.views.borrow())
     }
 
+    fn firewall_needs(&self) -> anyhow::Result<Needs> {
+        let parts = self.overlay.upgrade().zip(self.standalone.upgrade());
+        let (overlay, standalone) = parts.ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
+        Ok(firewall::needs(&self.views(), &overlay, &standalone))
+    }
+
     async fn answer(&self, asker: NodeId, query: Query) -> anyhow::Result<Vec<u8>> {
         let audit = Arc::clone(&self.audit);
         let own = self.own;
@@ -217,9 +228,12 @@ impl QueryHandler {
                 let standalone = self.standalone.upgrade().ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
                 serde_json::to_vec(&containers::read(&standalone).await)
             }
-            Query::FixFirewall => {
-                let needs = self.overlay.upgrade().map(|overlay| firewall::needs(&self.views.borrow(), &overlay));
-                let needs = needs.ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
+            Query::FirewallPorts => {
+                let needs = self.firewall_needs()?;
+                serde_json::to_vec(&tokio::task::spawn_blocking(move || firewall::ports(needs)).await?)
+            }
+            Query::ChangeFirewall(change) => {
+                let needs = Needs { approved: change.open, ..self.firewall_needs()? };
                 serde_json::to_vec(&tokio::task::spawn_blocking(move || firewall::fix(&needs)).await?)
             }
             Query::Paths => {

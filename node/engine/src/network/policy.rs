@@ -11,18 +11,23 @@ use shoal_cluster::view::{ContainerView, TaskView};
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_overlay::{Policy, ServicePolicy, VirtualServices};
 
-/// The service label that controls access to the cloud provider's metadata service.
-const METADATA: &str = "shoal.metadata";
+/// The label of a service or a standalone container that controls access to the cloud provider's metadata service.
+pub const METADATA: &str = "shoal.metadata";
 /// The valid values of the label. The first is the default.
 const METADATA_VALUES: [&str; 2] = ["closed", "open"];
 
-/// Validates the policy labels of a service.
+/// Validates the policy labels of a service or a standalone container.
 pub fn check(labels: &BTreeMap<String, String>) -> Result<(), String> {
     let [default, other] = METADATA_VALUES;
     match labels.get(METADATA).filter(|value| !METADATA_VALUES.contains(&value.as_str())) {
         Some(value) => Err(format!("{METADATA} is {value:?}: it may be {default:?} (the default) or {other:?}")),
         None => Ok(()),
     }
+}
+
+/// Returns `true` if the labels allow access to the metadata service.
+pub fn opens_metadata(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(METADATA).is_some_and(|value| value == METADATA_VALUES[1])
 }
 
 /// Computes the firewall policy. A removed service keeps its policy until its last task has exited.
@@ -75,7 +80,7 @@ fn policy(views: &Views, spec: &ServiceSpec) -> ServicePolicy {
     ServicePolicy {
         networks: networks.map_or_else(|| [BUILT_IN.to_owned()].into(), |networks| networks.keys().cloned().collect()),
         internal: networks.is_some_and(|networks| networks.keys().all(|name| is_internal(views, name))),
-        metadata: spec.labels.get(METADATA).is_some_and(|value| value == METADATA_VALUES[1]),
+        metadata: opens_metadata(&spec.labels),
         ..ServicePolicy::default()
     }
 }

@@ -15,6 +15,7 @@ use super::{CONTAINERS, Container, Error, Record, Standalone, on_disk};
 use crate::container::config::{ContainerConfig, HostConfig, default_hostname};
 use crate::executor::socket;
 use crate::images::{HeldImage, hold_for_container};
+use crate::network::policy::METADATA;
 
 /// A request to create a container.
 #[derive(Debug)]
@@ -54,8 +55,12 @@ impl Standalone {
         let image = self.hold_image(image_id.clone()).await.map_err(Error::NotFound)?;
 
         let is_restricted = socket::is_requested(&config.labels).map_err(|error| Error::Invalid(error.to_string()))?;
+        let chooses_metadata = config.labels.contains_key(METADATA);
         config.merge_image(&image.image);
-        // An image must not give itself a socket.
+        // An image must not give itself a socket, or the credentials of the host.
+        if !chooses_metadata {
+            config.labels.remove(METADATA);
+        }
         if !is_restricted {
             config.labels.remove(API_LABEL);
         }

@@ -13,6 +13,7 @@ use super::{Error, NewContainer, Standalone, task_id};
 use crate::container::config::{HealthConfig, HostConfig};
 use crate::container::{is_empty, set_default};
 use crate::executor::{Executor, one_off, settings};
+use crate::network::policy::{self, METADATA};
 
 /// The container label that names the service.
 pub const LIKE_LABEL: &str = "shoal.like";
@@ -36,6 +37,10 @@ impl Standalone {
         // Without this label, a mount of the socket would give the service's image full access to the API.
         if let Some(access) = task.labels.get(API_LABEL) {
             config.labels.insert(API_LABEL.to_owned(), access.clone());
+        }
+
+        if policy::opens_metadata(&service.spec.labels) {
+            config.labels.entry(METADATA.to_owned()).or_insert_with(|| service.spec.labels[METADATA].clone());
         }
 
         let image_id = one_off::fetch_image(executor, &order).await.map_err(Error::Failed)?;

@@ -14,6 +14,7 @@ mod ipam;
 mod links;
 mod local;
 mod members;
+mod metadata;
 mod names;
 mod ports;
 mod proxy;

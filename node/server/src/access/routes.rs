@@ -115,6 +115,7 @@ const ADMIN: &[&str] = &[
     "GET /shoal/acme",
     "GET /shoal/alerts",
     "GET /shoal/doctor",
+    "GET /shoal/doctor/firewall",
     "GET /shoal/backups/snapshots",
     "GET /shoal/volumes/{}/archive",
     "GET /shoal/volumes/{}/relocation",

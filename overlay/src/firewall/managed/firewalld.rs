@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use shoal_cluster::opening::{Opening, is_ipv6};
+
 use super::access::{self, Access, Grant};
 use super::interfaces::{Interfaces, covers};
-use super::ports::{Port, PortRange};
+use super::ports::{self, Port, PortRange};
 
 pub(super) const LIST_SAVED: &str = "firewall-cmd --permanent --list-all-zones";
 
@@ -152,6 +154,33 @@ impl Firewalld {
         let options: Vec<String> = ranges.iter().map(|range| format!("--add-port={}", range.format('-'))).collect();
         zones.into_iter().flat_map(|zone| commands(zone, &options.join(" "))).collect()
     }
+
+    /// Like [`Self::open_ports`], but admits only the clients of an opening.
+    pub(super) fn open_restricted(&self, opening: &Opening, interfaces: &Interfaces) -> Vec<String> {
+        let family = |is_ipv6| if is_ipv6 { "family=ipv6" } else { "family=ipv4" };
+        let sources: Vec<String> = match &opening.clients {
+            Some(all) => all.iter().map(|one| format!("{} source address={one}", family(is_ipv6(one)))).collect(),
+            None => opening.address.iter().map(|address| family(address.is_ipv6()).to_owned()).collect(),
+        };
+        let destination = opening.address.map_or_else(String::new, |address| format!(" destination address={address}"));
+
+        let ports = rich_ports(opening);
+        let options: Vec<String> = sources
+            .iter()
+            .map(|source| format!("--add-rich-rule 'rule {source}{destination} {ports} accept'"))
+            .collect();
+        self.uplink_zones(interfaces).into_iter().flat_map(|zone| commands(zone, &options.join(" "))).collect()
+    }
+
+    /// Returns the commands that record the decision to keep ports closed.
+    pub(super) fn deny(&self, opening: &Opening, interfaces: &Interfaces) -> Vec<String> {
+        let option = format!("--add-rich-rule 'rule {} reject'", rich_ports(opening));
+        self.uplink_zones(interfaces).into_iter().flat_map(|zone| commands(zone, &option)).collect()
+    }
+}
+
+fn rich_ports(opening: &Opening) -> String {
+    format!("port port={} protocol={}", PortRange::from(opening).format_numbers('-'), ports::name(opening.protocol))
 }
 
 /// Changes the permanent and the running configuration. A reload would discard the operator's temporary rules.

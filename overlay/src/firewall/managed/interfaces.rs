@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use futures::executor::block_on;
 use rtnetlink::packet_route::link::LinkAttribute;
 
+use crate::firewall::admission::ADMITTED_GROUP;
 use crate::firewall::local::BRIDGE_GROUP;
 use crate::firewall::rules::{SHORTCUT_GROUP, TUN_GROUP};
 use crate::link::netlink::{LinkError, Netlink, name_of};
@@ -29,7 +30,7 @@ impl Interfaces {
     /// Lists the interfaces in the caller's network namespace. This call blocks.
     pub(in crate::firewall) fn read(nodes: &[IpAddr]) -> Result<Self, LinkError> {
         let links = block_on(Namespace::own()?.run(|| async { Netlink::open()?.links().await }))?;
-        let groups = [TUN_GROUP, SHORTCUT_GROUP, BRIDGE_GROUP].map(LinkAttribute::Group);
+        let groups = [TUN_GROUP, SHORTCUT_GROUP, BRIDGE_GROUP, ADMITTED_GROUP].map(LinkAttribute::Group);
 
         let mut interfaces = Self { uplinks: routing::uplinks(nodes), ..Self::default() };
         for link in &links {

@@ -1,8 +1,7 @@
 //! Port ranges in the rules and commands of other firewalls.
 
-use std::ops::RangeInclusive;
-
 use shoal_cluster::address::Protocol;
+use shoal_cluster::opening::Opening;
 
 pub(super) type Port = (Protocol, u16);
 
@@ -32,18 +31,23 @@ impl PortRange {
         self.protocol == protocol && self.has_number(number)
     }
 
-    pub(super) fn numbers(self) -> RangeInclusive<u16> {
-        self.first..=self.last
-    }
-
     pub(super) fn has_number(self, number: u16) -> bool {
-        self.numbers().contains(&number)
+        (self.first..=self.last).contains(&number)
     }
 
     pub(super) fn format(self, separator: char) -> String {
+        format!("{}/{}", self.format_numbers(separator), name(self.protocol))
+    }
+
+    pub(super) fn format_numbers(self, separator: char) -> String {
         let Self { first, last, .. } = self;
-        let protocol = name(self.protocol);
-        if first == last { format!("{first}/{protocol}") } else { format!("{first}{separator}{last}/{protocol}") }
+        if first == last { first.to_string() } else { format!("{first}{separator}{last}") }
+    }
+}
+
+impl From<&Opening> for PortRange {
+    fn from(opening: &Opening) -> Self {
+        Self { protocol: opening.protocol, first: opening.first, last: opening.last }
     }
 }
 

@@ -11,8 +11,55 @@ const UFW_INTERFACES: &str = "\
 -A ufw-user-input -i sh+ -p udp -m multiport --dports 53,7954 -j ACCEPT
 ";
 
-fn needs(published: &[(Protocol, u16)]) -> Needs {
-    Needs { cluster_port: 7946, published: published.iter().copied().collect(), ..Needs::default() }
+fn opening(protocol: Protocol, host: &str, clients: &[&str]) -> Opening {
+    let clients = (!clients.is_empty()).then(|| clients.iter().copied().map(str::to_owned).collect());
+    Opening::new("service db".to_owned(), protocol, host.parse().unwrap(), clients).unwrap()
+}
+
+/// Returns the needs of a node whose operator has agreed to open all its ports.
+fn needs(ports: &[(Protocol, u16)]) -> Needs {
+    let published: Vec<_> = ports.iter().map(|(kind, port)| opening(*kind, &format!("0.0.0.0:{port}"), &[])).collect();
+    Needs { cluster_port: 7946, approved: published.clone(), published, ..Needs::default() }
+}
+
+#[test]
+fn published_ports_need_consent_and_keep_their_restrictions() {
+    let ufw = Managed::Ufw(Ufw::parse(&[UFW, UFW_INTERFACES].concat(), ""));
+    let ruleset = "table inet firewalld {\n chain filter_INPUT_ZONES {\n goto filter_IN_public\n }\n}";
+    let firewalld = Managed::Firewalld(Firewalld::parse(ruleset).unwrap());
+
+    for (host, clients, of_ufw, of_firewalld) in [
+        ("0.0.0.0:5432", &[][..], "ufw allow 5432/tcp", "--add-port=5432/tcp"),
+        (
+            "0.0.0.0:5432",
+            &["2001:db8::/32"],
+            "ufw allow proto tcp from 2001:db8::/32 to any port 5432",
+            "rule family=ipv6 source address=2001:db8::/32 port port=5432 protocol=tcp accept",
+        ),
+        (
+            "192.0.2.1:5432",
+            &[],
+            "ufw allow proto tcp from any to 192.0.2.1 port 5432",
+            "rule family=ipv4 destination address=192.0.2.1 port port=5432 protocol=tcp accept",
+        ),
+    ] {
+        let published = vec![opening(Protocol::Tcp, host, clients)];
+        let unapproved = Needs { published: published.clone(), ..needs(&[]) };
+        let approved = Needs { approved: published, ..unapproved.clone() };
+        let review = |firewall: &Managed, needs| {
+            let mut review = firewall.review(needs, &Interfaces::default()).unwrap();
+            review.commands.retain(|command| command.contains("5432"));
+            review
+        };
+
+        for firewall in [&ufw, &firewalld] {
+            let Review { commands, closed, .. } = review(firewall, &unapproved);
+            assert!(commands.is_empty() && closed.len() == 1, "{commands:?}");
+        }
+        assert_eq!(review(&ufw, &approved).commands, [of_ufw]);
+        let commands = review(&firewalld, &approved).commands;
+        assert!(commands.len() == 2 && words(&commands[1]).contains(&of_firewalld), "{commands:?}");
+    }
 }
 
 #[test]
@@ -22,8 +69,8 @@ fn ports_with_a_rule_of_the_operator_stay_as_they_are() {
 -A ufw-user-input -p tcp -m tcp --dport 5432 -j DROP
 ";
     let ufw = Managed::Ufw(Ufw::parse(&[UFW, UFW_INTERFACES, rules].concat(), ""));
-    let mut needs = needs(&[80, 81, 82, 5432].map(|port| (Protocol::Tcp, port)));
-    needs.published.insert((Protocol::Udp, 53));
+    let tcp = [80, 81, 82, 5432].map(|port| (Protocol::Tcp, port));
+    let needs = needs(&[&tcp[..], &[(Protocol::Udp, 53)]].concat());
 
     let commands = ufw.review(&needs, &Interfaces::default()).unwrap().commands;
     assert_eq!(commands, ["ufw allow 81:82/tcp", "ufw allow 53/udp"]);
@@ -46,7 +93,7 @@ fn ufw_that_admits_selected_clients_is_not_opened() {
         ("-A ufw-before-input -m set --match-set office src -j ACCEPT", "from office"),
         ("-A INPUT -i wg0 -j ACCEPT", "on wg0"),
     ] {
-        let Review { commands, problems, notes } = review_ufw(&[UFW_INTERFACES, rule]);
+        let Review { commands, problems, notes, .. } = review_ufw(&[UFW_INTERFACES, rule]);
         assert!(commands.is_empty() && problems.is_empty(), "{rule}: {commands:?} {problems:?}");
         let expected = format!("5432/tcp, 7946/tcp, 7946/udp, because ufw admits selected clients ({clients})");
         assert!(notes.len() == 1 && notes[0].contains(&expected), "{notes:?}");
@@ -158,27 +205,6 @@ fn only_the_operator_enables_ipv6_in_ufw() {
 }
 
 #[test]
-fn clients_of_containers_do_not_bypass_incoming_rules_of_ufw() {
-    let command = "ufw route allow out on sh+";
-    for (rule, is_run) in [
-        ("-s 192.0.2.0/24 -j ACCEPT", false),
-        ("-s 203.0.113.9/32 -j DROP", false),
-        ("-p tcp -m tcp --dport 8080 -j DROP", false),
-        ("-p tcp -m multiport --dports 5432:5433 -j REJECT", false),
-        ("-i eth1 -p tcp -m tcp --dport 8080 -j ACCEPT", false),
-        ("-p tcp -m tcp --dport 8080 -j ACCEPT", true),
-        ("-p tcp -m tcp --dport 5432 -j DROP", true),
-        ("-s fe80::/10 -d fe80::/10 -p udp -m udp --sport 547 --dport 546 -j ACCEPT", true),
-        ("-s 192.0.2.0/24 -p tcp -m tcp --dport 22 -j ACCEPT", true),
-        ("-i sh+ -p udp -m udp --dport 53 -j ACCEPT", true),
-    ] {
-        let review = review_ufw(&[&format!("-A ufw-user-input {rule}")]);
-        assert_eq!(review.commands.iter().any(|run| run == command), is_run, "{rule}: {review:?}");
-        assert_eq!(review.notes.concat().contains(command), !is_run, "{rule}: {review:?}");
-    }
-}
-
-#[test]
 fn saved_rules_of_ufw_count_during_a_reload() {
     let review = |saved: &str| {
         let mut ufw = Managed::Ufw(Ufw::parse(UFW, ""));
@@ -190,7 +216,7 @@ fn saved_rules_of_ufw_count_during_a_reload() {
     assert_eq!(review("").notes, [""; 0]);
     for saved in ["-A ufw-user-input -s 192.0.2.0/24 -j ACCEPT", "-A ufw6-user-input -s 2001:db8::/32 -j ACCEPT"] {
         let commands = review(saved).commands.concat();
-        assert!(!commands.contains("7946") && !commands.contains("allow out"), "{saved}: {commands}");
+        assert!(!commands.contains("7946"), "{saved}: {commands}");
     }
 }
 

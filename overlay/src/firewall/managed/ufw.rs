@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use shoal_cluster::address::Protocol;
+use shoal_cluster::opening::Opening;
 
 use super::access::Access;
 use super::interfaces::{Interfaces, covers};
@@ -10,9 +11,6 @@ use super::ports::{self, Port, PortRange};
 use super::{FirewallError, run};
 use crate::firewall::load_balancer::SPARE_DNS_PORT;
 use crate::link::sysctl;
-
-/// ufw's default rules admit only link-local addresses to this port.
-const DHCPV6_CLIENT: u16 = 546;
 
 /// Changes nothing. A dry run prints the saved rules of both IP versions in the syntax of iptables, with the ports of
 /// application profiles filled in. The rule that it adds to that listing is ignored, like all rules for `lo`.
@@ -99,18 +97,13 @@ impl Ufw {
         !self.tables[1].is_active && self.tables[1].strict.contains("input")
     }
 
-    /// `served` contains the ports on which the node itself listens.
-    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> InterfaceCommands {
+    pub(super) fn allow_interfaces(&self, interfaces: &Interfaces) -> InterfaceCommands {
         let mut commands = InterfaceCommands::default();
-        // The clients of standalone containers are forwarded, so they would bypass the rules for incoming traffic.
-        let limits_clients = self.rules("input").any(|rule| rule.may_protect_container(interfaces, served));
-
         for (packets, command) in interfaces.own().flat_map(|name| self.rules_for_interface(name)) {
             if !self.tables.iter().any(|table| table.is_active && table.lacks(packets)) {
                 continue;
             }
-            let bypasses_input_rules = packets.are_forwarded_to_containers() && limits_clients;
-            if bypasses_input_rules || self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces)) {
+            if self.rules(packets.hook).any(|rule| rule.restricts(packets, interfaces)) {
                 commands.withheld.push(command);
             } else {
                 commands.safe.push(command);
@@ -169,6 +162,19 @@ impl Ufw {
     /// Returns the loaded and saved rules of both IP versions, because a command without addresses changes both.
     fn rules(&self, hook: &str) -> impl Iterator<Item = &Rule> {
         self.tables.iter().flat_map(|table| &table.rules).chain(&self.saved).filter(move |rule| rule.hook == hook)
+    }
+}
+
+/// Returns the commands that admit only the clients of an opening.
+pub(super) fn open_restricted(opening: &Opening) -> Vec<String> {
+    let protocol = ports::name(opening.protocol);
+    let address = opening.address.map_or_else(|| "any".to_owned(), |address| address.to_string());
+    let numbers = PortRange::from(opening).format_numbers(':');
+
+    let command = |source: &str| format!("ufw allow proto {protocol} from {source} to {address} port {numbers}");
+    match &opening.clients {
+        Some(networks) => networks.iter().map(|network| command(network)).collect(),
+        None => vec![command("any")],
     }
 }
 
@@ -267,16 +273,6 @@ impl Rule {
 
     fn is_from_own_interface(&self, interfaces: &Interfaces) -> bool {
         self.from_interface.as_ref().is_some_and(|name| interfaces.is_own(name))
-    }
-
-    /// Returns `true` if this rule for incoming traffic keeps anybody from a port that a container could publish.
-    fn may_protect_container(&self, interfaces: &Interfaces, served: &BTreeSet<Port>) -> bool {
-        let is_taken = |number: u16| {
-            matches!(number, ports::SSH | DHCPV6_CLIENT)
-                || [Protocol::Tcp, Protocol::Udp].iter().any(|&kind| served.contains(&(kind, number)))
-        };
-        let has_free_port = self.ports.is_empty() || !self.ports.iter().flat_map(|range| range.numbers()).all(is_taken);
-        has_free_port && !self.is_from_own_interface(interfaces) && !self.admits_everyone()
     }
 
     /// Returns `true` if the rule applies to all of the packets.

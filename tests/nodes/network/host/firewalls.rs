@@ -12,6 +12,7 @@ use crate::support::{PROGRAM, require_tool, text, tool, until};
 pub(super) const TESTS: &[(&str, Test<Site>)] = named_by_function![
     doctor_tests_a_starting_node,
     doctor_tests_each_path_without_traffic,
+    container_port_obeys_a_custom_chain,
     doctor_fixes_ufw_and_firewalld
 ];
 
@@ -87,6 +88,17 @@ fn doctor_tests_each_path_without_traffic(site: &mut Site) -> Result<()> {
     host.shell("for program in iptables ip6tables; do $program -P FORWARD ACCEPT; $program -F; done").map(drop)
 }
 
+fn container_port_obeys_a_custom_chain(site: &mut Site) -> Result<()> {
+    let host = &site.nodes.hosts[0];
+    let fetch = format!("{FETCH} {}:8090", host.node.address);
+    host.shell("nft 'table inet mine { chain in { type filter hook input priority 0; tcp dport 8090 reject; }; }'")?;
+    ensure!(site.router.shell(&fetch).is_err(), "the port bypasses the firewall");
+    host.shell(&fetch)?;
+
+    host.shell("nft delete table inet mine")?;
+    site.router.shell(&fetch).map(drop)
+}
+
 fn doctor_fixes_ufw_and_firewalld(site: &mut Site) -> Result<()> {
     require_tool("firewalls/usr/sbin/firewalld")?;
     let [first, second] = &site.nodes.hosts[..] else { unreachable!("the cluster has two hosts") };
@@ -97,7 +109,12 @@ fn doctor_fixes_ufw_and_firewalld(site: &mut Site) -> Result<()> {
     until("firewalld runs", || shell(second, "firewall-cmd --state"))?;
 
     let printed = findings(first)?;
-    for expected in ["drops packets of standalone containers (ufw)", "ufw allow 8081:8082/tcp", "--add-port=7946/udp"] {
+    for expected in [
+        "drops packets of standalone containers (ufw)",
+        "ufw closes the published port 8081/tcp of service web1",
+        "firewalld closes the published port 8090/tcp of container solo",
+        "--add-port=7946/udp",
+    ] {
         ensure!(printed.contains(expected), "{expected}: {printed}");
     }
 
@@ -105,7 +122,19 @@ fn doctor_fixes_ufw_and_firewalld(site: &mut Site) -> Result<()> {
     let printed = shell(first, &format!("shoal --socket {} doctor || true", site.nodes.path("none").display()))?;
     ensure!(printed.contains("ufw route allow in on sh+") && printed.contains("ufw allow 7946/udp"), "{printed}");
 
-    first.ok("doctor --fix-firewall")?;
+    // A script opens only the ports that it names.
+    let printed = text(&first.node.command("doctor --fix-firewall --open 8081-8083")?);
+    ensure!(printed.contains("Left 8090/tcp of container solo closed"), "{printed}");
+    for rule in ["ufw allow proto tcp from 2001:db8::/64 to any port 8082", "address=2001:db8::/64 port port=8082"] {
+        ensure!(printed.contains(rule) && !printed.contains("8082/tcp"), "{rule}: {printed}");
+    }
+    in_parallel(&site.nodes.hosts, |_, host| {
+        until("a named port is open", || site.router.shell(&format!("{FETCH} {}:8081", host.node.address)))?;
+        let fetched = site.router.shell(&format!("{FETCH} --max-time 1 {}:8090", host.node.address));
+        ensure!(fetched.is_err(), "the port of a container is open");
+        Ok(())
+    })?;
+    first.ok("doctor --fix-firewall --open 8090")?;
     site.all_traffic_works()?;
 
     // The rules are permanent, and are not added twice.

@@ -36,11 +36,12 @@ const DAMAGE: &[&str] = &[
     "each '^shoal-in|^sh[0-9a-z]{13}$' 'link set & address 02:00:00:00:11:22'",
     "each '^shbr-|^br-' 'link del &'",
     "each '^sh[0-9a-z]{13}$' 'link del &'",
-    "ip link del shoal-in",
+    "ip link del shoal-in; ip link del shoal-in-local",
     "ip link del shoal0",
     "echo 0 | tee /proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding",
     "nft flush ruleset",
-    "nft 'flush chain inet shoal translate; flush chain ip6 shoal to_port; flush table bridge shoal_local'",
+    "nft 'flush chain inet shoal translate; flush chain ip6 shoal to_port; flush table bridge shoal_local'; \
+     nft flush chain ip shoal_ports hand_over",
 ];
 
 fn changes_by_other_programs_are_repaired(site: &mut Site) -> Result<()> {

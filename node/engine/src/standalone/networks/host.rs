@@ -100,15 +100,18 @@ impl Networks {
         let mut host = self.host.lock().await;
         let Some(firewall) = host.firewall.clone() else { return Ok(()) };
 
-        tokio::task::spawn_blocking(move || firewall.lock().check(&changed))
+        let checked = Arc::clone(&firewall);
+        tokio::task::spawn_blocking(move || checked.lock().check(&changed))
             .await
             .map_err(|error| Error::failed(&error))?;
-        self.apply_rules(&mut host).await
+        self.apply_rules(&mut host).await?;
+        firewall.lock().check_admission().map_err(|error| Error::failed(&error))
     }
 
     async fn apply_rules(&self, host: &mut Host) -> Result<(), Error> {
         let ports = self.state.lock().running().flat_map(|(_, run)| run.forwards()).collect();
-        let policy = LocalPolicy { bridges: host.bridges.values().copied().collect(), ports };
+        let metadata = self.state.lock().metadata_clients();
+        let policy = LocalPolicy { bridges: host.bridges.values().copied().collect(), ports, metadata };
 
         if host.firewall.is_none() {
             if policy == LocalPolicy::default() {
@@ -138,7 +141,8 @@ impl Networks {
 
         let marker = self.directory.join(RULES_MARKER);
         let has_ports = self.state.lock().running().any(|(_, run)| !run.forwards().is_empty());
-        if has_ports || !host.bridges.is_empty() || !marker.exists() {
+        let has_metadata_clients = !self.state.lock().metadata_clients().is_empty();
+        if has_ports || has_metadata_clients || !host.bridges.is_empty() || !marker.exists() {
             return;
         }
 

@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 use shoal_sys::file;
 
 use super::endpoint::{Driver, Endpoint};
+use super::metadata::MetadataAccess;
 use super::{BRIDGE, Entry, Member, Networks, check_count, names, ports};
 use crate::container::config::{ContainerConfig, HostConfig};
 use crate::container::non_empty;
+use crate::network::policy::METADATA;
 use crate::standalone::like::LIKE_LABEL;
 use crate::standalone::{Error, on_disk};
 
@@ -27,6 +29,8 @@ pub(super) struct Config {
     pub(super) endpoints: Vec<Endpoint>,
     /// The links on the default network. Each alias maps to the ID of the other container.
     pub(super) links: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) metadata: MetadataAccess,
 }
 
 impl Config {
@@ -69,13 +73,14 @@ impl Networks {
         host: &HostConfig,
         networking: Option<&NetworkingConfig>,
     ) -> Result<(), Error> {
-        ports::requested(container, host)?;
+        let requested = ports::requested(container, host)?;
         names::resolver(host)?;
         names::extra_hosts(host)?;
 
         let mode = non_empty(&host.network_mode).unwrap_or("default");
         let hostname = container.hostname.clone();
-        let mut config = Config { is_guest: mode.starts_with("container:"), hostname, ..Config::default() };
+        let metadata = MetadataAccess::of(container)?;
+        let mut config = Config { is_guest: mode.starts_with("container:"), hostname, metadata, ..Config::default() };
         if config.is_guest {
             check_guest(host)?;
         } else if container.network_disabled != Some(true) {
@@ -87,6 +92,22 @@ impl Networks {
                 config.add(endpoint)?;
             }
             self.add_links(&mut config, host)?;
+        }
+
+        if config.uses_host() {
+            requested.check_on_host()?;
+        }
+        let is_disconnected = container.network_disabled == Some(true) || config.on(Driver::Null).next().is_some();
+        if is_disconnected && !host.port_bindings.is_empty() {
+            let reason = "cannot publish the ports of a container without a network: remove them, or choose a network";
+            return Err(Error::Invalid(reason.to_owned()));
+        }
+        let shares_network = config.is_guest || config.uses_host();
+        if shares_network && metadata == MetadataAccess::Closed && container.labels.contains_key(METADATA) {
+            return Err(Error::Invalid(format!(
+                "{METADATA}=closed cannot be applied to the network of the host or of another container: remove the \
+                 label, or give the container a network of its own"
+            )));
         }
 
         // A container with --rm is removed after a power failure, so its file does not have to be synced.

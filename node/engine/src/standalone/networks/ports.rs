@@ -7,6 +7,8 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
+use shoal_cluster::address::Protocol;
+use shoal_cluster::opening::Opening;
 use shoal_overlay::has_ipv6;
 use shoal_overlay::local::PortForward;
 use socket2::{Domain, Socket, Type};
@@ -114,6 +116,26 @@ pub(super) fn requested(container: &ContainerConfig, host: &HostConfig) -> Resul
 }
 
 impl Requested {
+    /// Rejects the bindings that the host network would contradict. The container opens its ports there by itself.
+    pub(super) fn check_on_host(&self) -> Result<(), Error> {
+        for Binding { port, address, range } in &self.bindings {
+            if let Some(address) = address.filter(|address| !address.is_unspecified()) {
+                return Err(Error::Invalid(format!(
+                    "cannot limit port {port} to {address}, because the container opens its own ports on the host \
+                     network: use another network, or remove the port and make the program listen on {address}"
+                )));
+            }
+            if !range.contains(&0) && !range.contains(&port.number) {
+                return Err(Error::Invalid(format!(
+                    "cannot publish port {port} as {0}, because the container opens its own ports on the host network: \
+                     use another network, or remove the port and make the program listen on port {0}",
+                    range.start()
+                )));
+            }
+        }
+        Ok(())
+    }
+
     fn publish(&mut self, port: Port, binding: &PortBinding) -> Result<(), Error> {
         check_count("published ports", self.bindings.len() + 1, BINDINGS_MAX)?;
         if port.protocol == "sctp" {
@@ -205,6 +227,18 @@ impl Run {
 }
 
 impl Networks {
+    /// Returns the ports of running containers that other machines can use if the host's firewall admits them.
+    pub fn openings(&self) -> Vec<Opening> {
+        let mut openings = Vec::new();
+        for (entry, run) in self.state.lock().running() {
+            for Published { port, host } in &run.published {
+                let protocol = if port.is_udp() { Protocol::Udp } else { Protocol::Tcp };
+                openings.extend(Opening::new(format!("container {}", entry.member.name), protocol, *host, None));
+            }
+        }
+        openings
+    }
+
     /// Opens a container's ports once it has a network with outbound access, and points them at that network.
     pub(super) async fn open_ports(&self, id: &str) -> Result<(), Error> {
         let run = self.current_run(id)?.clone();
@@ -263,6 +297,17 @@ mod tests {
             assert!(publishing(port, "").is_err(), "{port}");
         }
         assert!(publishing("80", "http").is_err());
+    }
+
+    #[test]
+    fn host_network_accepts_only_bindings_that_change_nothing() {
+        for (address, host_port, is_valid) in
+            [("", "80", true), ("0.0.0.0", "", true), ("", "8080", false), ("127.0.0.1", "80", false)]
+        {
+            let host = json!({ "PortBindings": { "80/tcp": [{ "HostIp": address, "HostPort": host_port }] } });
+            let requested = requested(&ContainerConfig::default(), &serde_json::from_value(host).unwrap()).unwrap();
+            assert_eq!(requested.check_on_host().is_ok(), is_valid, "{address}:{host_port}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use shoal_overlay::local::{Link, RESOLVER, update_links};
 
 use super::endpoint::{Driver, Endpoint};
 use super::interfaces::Interface;
+use super::metadata::MetadataAccess;
 use super::ports::{self, Published, Requested};
 use super::{Networks, names, no_settings, not_found};
 use crate::container::config::{ContainerConfig, HostConfig};
@@ -145,7 +146,7 @@ impl Networks {
     /// Releases the resources of the current run, if there is one. Interfaces are removed in the background.
     pub async fn detach(&self, id: &str) {
         let Ok(_operation) = self.begin(id).await else { return };
-        let (proxy, connected) = {
+        let (proxy, connected, metadata) = {
             let mut state = self.state.lock();
             let Some(entry) = state.entries.get_mut(id) else { return };
             let Some(run) = entry.run.take() else { return };
@@ -155,18 +156,22 @@ impl Networks {
             entry.previous = run.links().flat_map(Link::ips).collect();
             let proxy = entry.proxy.take();
             let connected = entry.pid.take().map(|_| entry.config.endpoints.clone());
+            let metadata = entry.config.metadata;
             state.remove_in_background(run.interfaces);
-            (proxy, connected)
+            (proxy, connected, metadata)
         };
 
         self.publish_names();
         self.publish_claims();
 
-        // The sockets reserve the ports until their rules are gone.
+        // The sockets reserve the ports until their rules are gone. A task that gets the container's address must not
+        // inherit its access to the metadata service.
+        if (proxy.is_some() || metadata == MetadataAccess::Open)
+            && let Err(error) = self.update_host().await
+        {
+            tracing::warn!(container = id, %error, "cannot remove the rules for a container");
+        }
         if let Some(proxy) = proxy {
-            if let Err(error) = self.update_host().await {
-                tracing::warn!(container = id, %error, "cannot remove the rules for published ports");
-            }
             proxy.close().await;
         }
 
@@ -208,7 +213,8 @@ impl Networks {
         self.open_ports(id).await?;
 
         let run = self.current_run(id)?.clone();
-        if !run.interfaces.is_empty() || !run.published.is_empty() {
+        let may_have_rules = !run.published.is_empty() || self.entry(id)?.config.metadata == MetadataAccess::Open;
+        if !run.interfaces.is_empty() || may_have_rules {
             self.update_host().await?;
         }
 

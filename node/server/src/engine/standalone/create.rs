@@ -54,7 +54,9 @@ pub(crate) async fn create(
         warnings = labels::without_effect(Place::Container, name, &request.config.labels);
     }
     if !request.host.port_bindings.is_empty() && request.host.network_mode == "host" {
-        warnings.push("published ports have no effect on the host network".to_owned());
+        warnings.push(
+            "published ports are not needed on the host network, where a container opens its own ports".to_owned(),
+        );
     }
 
     let name = params.text("name").map(str::to_owned);
