@@ -117,6 +117,13 @@ fn ports_and_outbound_access(engines: &mut Engines) -> Result<()> {
     engines.prints(WORKER, &curl("127.0.0.1:$(docker port open 80 | sed -n '1s/.*://p')"), "open")?;
     engines.prints(WORKER, &fetch("open", &public), "web")?;
 
+    // The tests of the rules check their effect, against a stand-in for the metadata service.
+    let trusted = serve(engines, ALONE, "trusted", "-l shoal.metadata=open")?;
+    let allowed = "nft list set inet shoal_local metadata4 | grep -oE '[0-9]+(\\.[0-9]+){3}' || true";
+    engines.prints(ALONE, allowed, &trusted)?;
+    engines.sh(ALONE, "docker rm -f trusted")?;
+    engines.soon(ALONE, allowed, "")?;
+
     engines.sh(WORKER, "docker network create --internal closed")?;
     serve(engines, WORKER, "shut", "--network closed --network-alias inner")?;
     engines.prints(WORKER, &fetch("shut", "inner"), "shut")?;
@@ -190,6 +197,9 @@ fn bad_input(engines: &mut Engines) -> Result<()> {
         ("create --network missing box:1", "network missing not found"),
         ("create --dns-option $'a\\nb' box:1", "invalid DNS"),
         ("create -p 80/sctp box:1", "SCTP"),
+        ("create --network host -p 127.0.0.1:80:80 box:1", "cannot limit port 80/tcp"),
+        ("create --network none -p 80:80 box:1", "without a network"),
+        ("create -l shoal.metadata=yes box:1", "it may be"),
         ("network connect bridge $(docker create --network none box:1)", "cannot be combined"),
     ] {
         engines.fails(ALONE, &format!("docker {command}"), expected)?;

@@ -41,6 +41,7 @@ pub(crate) async fn create(
     Parsed(body): Parsed<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
     let mut request = parse(body)?;
+    labels::check(Place::Container, params.text("name").unwrap_or("without a name"), &request.config.labels, [])?;
     for mode in [&mut request.host.network_mode, &mut request.host.pid_mode, &mut request.host.ipc_mode] {
         resolve_container(&node, mode)?;
     }
@@ -48,11 +49,6 @@ pub(crate) async fn create(
     images::fetch_own_if_missing(&image_access, &request.config.image).await?;
     let image_id = choose_image(&node, &mut request, params.text("platform")).await?;
     let mut warnings = Vec::new();
-    // A container that is like a service inherits the labels of that service's tasks.
-    if !request.config.labels.contains_key(LIKE_LABEL) {
-        let name = params.text("name").unwrap_or("without a name");
-        warnings = labels::without_effect(Place::Container, name, &request.config.labels);
-    }
     if !request.host.port_bindings.is_empty() && request.host.network_mode == "host" {
         warnings.push(
             "published ports are not needed on the host network, where a container opens its own ports".to_owned(),
