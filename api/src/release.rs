@@ -24,6 +24,11 @@ pub fn is_unsupported(version: &str) -> bool {
     numbers(version).is_some_and(|version| Some(version) < numbers(PREVIOUS_VERSION))
 }
 
+/// Returns `true` if a version is newer than [`PREVIOUS_VERSION`].
+pub fn is_current(version: &str) -> bool {
+    numbers(version) > numbers(PREVIOUS_VERSION)
+}
+
 fn numbers(version: &str) -> Option<Vec<u32>> {
     version.split('.').map(|number| number.parse().ok()).collect()
 }
@@ -35,6 +40,7 @@ mod tests {
     #[test]
     fn versions_are_compared_by_their_numbers() {
         assert!(is_unsupported("0.4.0"));
+        assert!(is_current(env!("CARGO_PKG_VERSION")) && !is_current(PREVIOUS_VERSION) && !is_current("unknown"));
         for version in [PREVIOUS_VERSION, env!("CARGO_PKG_VERSION"), "0.100.0", "1.0.0", "unknown"] {
             assert!(!is_unsupported(version), "{version}");
         }

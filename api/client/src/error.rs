@@ -23,6 +23,9 @@ pub enum ClientError {
     /// The node does not have the endpoint.
     #[error("the node runs an earlier release that lacks this command: see `shoal upgrade`")]
     NeedsNewerNode,
+    /// The node would ignore the address of a published port.
+    #[error("the node runs an earlier release that would open the port of {0} on all addresses: run `shoal upgrade`")]
+    PortAddressIgnored(std::net::IpAddr),
     #[error("invalid response from the node at {address} (compare the versions with `shoal version`)")]
     InvalidResponse { address: String, source: BoxError },
     /// A streamed response ended early.

@@ -70,6 +70,17 @@ async fn rejection_has_a_status_and_a_code() {
 }
 
 #[tokio::test]
+async fn port_address_is_not_sent_to_a_node_that_may_ignore_it() {
+    let spec = |name: &str| {
+        serde_json::from_value(serde_json::json!({ "EndpointSpec": { "Ports": [{ "Name": name }] } })).unwrap()
+    };
+    let client = responding(200, "{}");
+    assert_matches!(client.create_service(&spec("@192.0.2.1")).await.err(), Some(ClientError::PortAddressIgnored(_)));
+    assert_eq!(first_request(&client), "GET /_ping");
+    client.validate_service(&spec("@127.0.0.1")).await.unwrap();
+}
+
+#[tokio::test]
 async fn missing_endpoint_is_not_a_missing_object() {
     let client = responding(404, r#"{"message":"page not found","code":"no-such-endpoint"}"#);
     let error = client.outdated_files("shop").await.unwrap_err();

@@ -1,15 +1,18 @@
 //! Endpoints for services, jobs and tasks.
 
 use bollard::models::{Service, ServiceSpec, Task};
+use hyper::header::SERVER;
 use shoal_api::canary::CanaryStatus;
+use shoal_api::release;
 use shoal_api::schedules::RunStarted;
 use shoal_api::services::ServiceVersion;
 use shoal_api::status::{Created, Stored};
+use shoal_cluster::intent::model::service::network::split_port_name;
 
 use crate::models::Job;
 use crate::options::Filters;
 use crate::streams::Connection;
-use crate::{Client, Result};
+use crate::{Client, ClientError, Result};
 
 impl Client {
     pub async fn services(&self, filters: &Filters) -> Result<Vec<Service>> {
@@ -26,15 +29,34 @@ impl Client {
     }
 
     pub async fn validate_service(&self, spec: &ServiceSpec) -> Result<()> {
+        self.check_port_addresses(spec).await?;
         self.post(&["shoal", "validate"]).json(spec).send().await
     }
 
     pub async fn create_service(&self, spec: &ServiceSpec) -> Result<Created> {
+        self.check_port_addresses(spec).await?;
         self.post(&["services", "create"]).json(spec).parse().await
     }
 
     pub async fn update_service(&self, name: &str, version: u64, spec: &ServiceSpec) -> Result<Stored> {
+        self.check_port_addresses(spec).await?;
         self.post(&["services", name, "update"]).query("version", version).json(spec).parse().await
+    }
+
+    /// Fails if a port has an address that the node does not understand. The previous release knows only loopback
+    /// addresses, and takes any other address for a part of the port's name.
+    async fn check_port_addresses(&self, spec: &ServiceSpec) -> Result<()> {
+        let ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
+        let addresses: Vec<_> = ports.filter_map(|port| split_port_name(port.name.as_deref()?).1).collect();
+        let Some(address) = addresses.into_iter().find(|address| !address.is_loopback()) else { return Ok(()) };
+
+        let response = self.get(&["_ping"]).open().await?;
+        let server = response.headers().get(SERVER).and_then(|value| value.to_str().ok());
+        if server.and_then(|server| server.strip_prefix("shoal/")).is_some_and(release::is_current) {
+            Ok(())
+        } else {
+            Err(ClientError::PortAddressIgnored(address))
+        }
     }
 
     /// Reverts a service to the version `to`, or to its previous version. The API requires the current spec.
