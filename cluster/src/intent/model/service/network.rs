@@ -135,11 +135,6 @@ impl Port {
     pub fn set_address(&mut self, address: Option<IpAddr>) {
         self.name = join_port_name(split_port_name(&self.name).0, address);
     }
-
-    /// Returns the loopback address to which the port is limited.
-    pub fn loopback(&self) -> Option<IpAddr> {
-        self.address().filter(IpAddr::is_loopback)
-    }
 }
 
 /// Splits a port's name such as `sql@127.0.0.1` into the name itself and the host address.
