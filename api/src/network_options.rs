@@ -7,7 +7,8 @@ const BRIDGE_PREFIX: &str = "com.docker.network.bridge.";
 #[error("the option {BRIDGE_PREFIX}{option} does not apply to services: {instead}")]
 pub struct RestrictionError {
     option: &'static str,
-    instead: &'static str,
+    /// What the user can do instead.
+    pub instead: &'static str,
 }
 
 /// Checks a driver option of a network that spans the cluster.

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use shoal_api::network_options;
+
 use super::ReadContext;
 use super::tree::{ComposeError, Located, invalid};
 
@@ -84,19 +86,17 @@ pub(super) fn network_option(
     at: &Located<'_>,
     harmless: &mut BTreeSet<String>,
 ) -> Result<(), ComposeError> {
-    let instead = match option.trim_prefix("com.docker.network.") {
-        // Traffic between nodes is always encrypted.
-        "encrypted" => return Ok(()),
-        "bridge.enable_icc" | "bridge.enable_ip_masquerade" if at.boolean()? => return Ok(()),
-        "bridge.host_binding_ipv4" if at.text()? == "0.0.0.0" => return Ok(()),
+    let value = if at.is_null() { String::new() } else { at.text()? };
+    network_options::check(option, &value)
+        .map_err(|error| invalid(at, format!("is not supported: {}", error.instead)))?;
+
+    match option.trim_prefix("com.docker.network.") {
+        // Traffic between nodes is always encrypted, and the other options have their default values.
+        "encrypted" | "bridge.enable_icc" | "bridge.enable_ip_masquerade" | "bridge.host_binding_ipv4" => {}
         "mtu" | "driver.mtu" | "bridge.name" | "container_iface_prefix" | "driver.overlay.vxlanid_list" => {
             harmless.insert(format!("the network option `{option}`"));
-            return Ok(());
         }
-        "bridge.enable_icc" => "put the services that must not reach each other on different networks",
-        "bridge.enable_ip_masquerade" => "to block outbound access, write `internal: true`",
-        "bridge.host_binding_ipv4" => "write the address in each port, as in `127.0.0.1:8080:80`",
-        _ => "remove it",
-    };
-    Err(invalid(at, format!("is not supported: {instead}")))
+        _ => return Err(invalid(at, "is not supported: remove it")),
+    }
+    Ok(())
 }
