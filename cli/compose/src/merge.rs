@@ -114,7 +114,7 @@ fn identities(key: &str, item: &Value) -> Vec<String> {
         format!("{number}/{:?}", port.protocol)
     };
     let identities = match key {
-        "ports" => ports::read(&at, &mut Vec::new()).ok().map(|ports| ports.iter().map(place).collect()),
+        "ports" => ports::read(&at).ok().map(|ports| ports.iter().map(place).collect()),
         "volumes" => mounts::target(&at).map(|target| vec![clean(&target)]),
         "tmpfs" => item.as_str().and_then(|text| text.split(':').next()).map(|target| vec![clean(target)]),
         "devices" => devices::mapping(&at).ok().map(|text| {

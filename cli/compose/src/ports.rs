@@ -15,8 +15,8 @@ use super::tree::{ComposeError, Located, collect_all, invalid};
 pub const NO_ADDRESS: &str = "is not an IP address: write one such as 192.0.2.1 or [2001:db8::1]";
 
 /// Reads a service's `ports`.
-pub(super) fn read_all(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
-    let mut ports = collect_all(at.items()?.iter().map(|at| read(at, warnings)))?.concat();
+pub(super) fn read_all(at: &Located<'_>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
+    let mut ports = collect_all(at.items()?.iter().map(read))?.concat();
     // A port on both `0.0.0.0` and `[::]` is one port, because it is open on all addresses.
     let mut seen = BTreeSet::new();
     ports.retain(|port| port.published_port.is_none() || seen.insert(format!("{port:?}")));
@@ -24,7 +24,7 @@ pub(super) fn read_all(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<V
 }
 
 /// Reads one item of a service's `ports`.
-pub(super) fn read(at: &Located<'_>, _: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
+pub(super) fn read(at: &Located<'_>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
     if at.is_map() {
         return Ok(vec![long(at)?]);
     }

@@ -101,7 +101,7 @@ pub(super) fn read(
             "security_opt" => security(&at, &mut draft.container, scope)?,
             "env_file" => draft.env_files = env_files(name, &at, scope)?,
             "ports" => {
-                draft.endpoint.ports = Some(ports::read_all(&at, scope.warnings)?).filter(|ports| !ports.is_empty());
+                draft.endpoint.ports = Some(ports::read_all(&at)?).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
             _ => ignored::key(key, &at, scope.harmless)?,

@@ -145,3 +145,17 @@ fn host_port_allows_one_task_per_node() {
     let nodes: BTreeSet<_> = assignments.slots(&web).map(|(_, node)| node).collect();
     assert_eq!((assignments.slots(&web).count(), nodes.len()), (3, 3));
 }
+
+#[test]
+fn port_with_an_address_waits_for_nodes_that_apply_it() {
+    let mut world = World::in_previous_format(1);
+    let limited = |name: &str, published, address: [u8; 4]| {
+        let mut spec = publishing(name, published);
+        spec.endpoint.ports[0].set_address(Some(address.into()));
+        Command::CreateService(spec)
+    };
+
+    world.apply(0, limited("local", 8080, [127, 0, 0, 1])).unwrap();
+    let refused = world.apply(0, limited("private", 8081, [192, 0, 2, 1]));
+    assert_matches!(refused, Err(CommandError::FormatBehind { needs: 19, .. }));
+}
