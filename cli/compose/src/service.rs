@@ -9,7 +9,7 @@ use bollard::models::{
 };
 use shoal_api::devices::{DeviceRequest, NVIDIA};
 use shoal_api::extra_hosts::parse_address;
-use shoal_api::services::{DEVICES, USERNS};
+use shoal_api::services::{DEVICES, PID, PRIVILEGED, USERNS};
 
 use super::build::{self, Build};
 use super::deploy::{self, Deploy};
@@ -24,11 +24,6 @@ use super::{
     DockerReadings, IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, aliases, capabilities, devices, health, ignored, ports,
 };
 use crate::security::{set_apparmor, set_seccomp};
-
-/// The container label that gives tasks all privileges.
-const PRIVILEGED: &str = "shoal.privileged";
-/// The container label that selects the PID namespace.
-const PID: &str = "shoal.pid";
 
 /// The top-level objects that a service can refer to.
 pub(super) struct ServiceContext<'a, 'b> {
