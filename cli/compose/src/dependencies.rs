@@ -1,8 +1,8 @@
 //! Reads the `depends_on` keys, which order a deployment.
 //!
-//! `docker stack` ignores the short syntax, so existing files list dependencies that can never be met. They only set an
-//! order, and are dropped with a warning. A dependency on health or completion guards its service, so it is an error if
-//! it cannot be met. See `docs/guides/stacks.md#deployment-order`.
+//! `docker stack` ignores the short syntax, so existing files list dependencies that can never be met. They only set
+//! an order, and are dropped with a warning. A dependency on health or completion guards its service, so it is an
+//! error if it cannot be met. See `docs/guides/stacks.md#deployment-order`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

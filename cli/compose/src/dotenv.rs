@@ -2,7 +2,8 @@
 //!
 //! Where Compose would lose a part of a value or reject it, the value is kept as written and has a warning.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use super::{interpolate, unresolved};
@@ -73,8 +74,8 @@ pub(super) fn parse_after<'a>(
     variables: &dyn Fn(&str) -> Option<String>,
     earlier_files: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<Entry<'a>>, usize> {
-    let mut entries = Vec::new();
-    let mut earlier = std::collections::HashMap::new();
+    let mut entries: Vec<Entry<'a>> = Vec::new();
+    let mut positions: HashMap<&str, usize> = HashMap::new();
     let mut rest = text;
     let mut number = 1;
 
@@ -98,14 +99,23 @@ pub(super) fn parse_after<'a>(
             continue;
         };
 
-        let look_up =
-            |name: &str| variables(name).or_else(|| earlier.get(name).cloned()).or_else(|| earlier_files(name));
+        // A value that contains an ambiguous value is ambiguous for the same reason.
+        let inherited = Cell::new(None);
+        let earlier = |name: &str| {
+            let entry = &entries[*positions.get(name)?];
+            if entry.warning.is_some() {
+                inherited.set(entry.warning.clone());
+            }
+            entry.value.clone()
+        };
+        let look_up = |name: &str| variables(name).or_else(|| earlier(name)).or_else(|| earlier_files(name));
         let scanned = value(&rest[line.len() - verbatim.trim_start().len()..], &look_up);
         let line_breaks = rest[..rest.len() - scanned.rest.len()].matches('\n').count();
 
         let warning = scanned.problem.map(|problem| format!("line {number}: the value of {name} {problem}"));
+        let warning = warning.or(inherited.take());
 
-        earlier.insert(name, scanned.value.clone());
+        positions.insert(name, entries.len());
         let verbatim = (line_breaks == 0).then_some(verbatim);
         entries.push(Entry { name, value: Some(scanned.value), verbatim, warning });
         rest = scanned.rest;

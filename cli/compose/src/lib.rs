@@ -138,8 +138,8 @@ impl ReadContext<'_> {
 /// Merges Compose files, with later files overriding earlier files, and returns the objects that they declare.
 ///
 /// # Errors
-/// The error lists the variables that the stack uses but that are not set, or else the invalid keys, each with its path
-/// in the file.
+/// The error lists the variables that the stack uses but that are not set, or else the invalid keys, each with its
+/// path in the file.
 pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, ComposeError> {
     let (stack, unresolved) = read_with_gaps(texts, context);
     // The other errors are often only the result of an empty value.

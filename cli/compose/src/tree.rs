@@ -128,8 +128,8 @@ pub(super) fn parse(text: &str) -> Result<Value, ComposeError> {
     };
     let documents = read(DuplicateKeyPolicy::Error).map_err(|error| match read(DuplicateKeyPolicy::LastWins) {
         Ok(_) => {
-            // The other lines quote the file, whose values may be secrets.
-            let details = error.lines().next().unwrap_or_default();
+            // The rest is advice for the parser's callers, and lines of the file, whose values may be secrets.
+            let details = error.split([',', '\n']).next().unwrap_or_default().trim_prefix("error: ");
             ComposeError::Yaml(format!("a key is defined twice, so one value would be lost: merge them ({details})"))
         }
         Err(error) => ComposeError::Yaml(shoal_api::text::with_cause(text, &error)),

@@ -1,8 +1,8 @@
 //! Tracks the values that cannot be determined, such as a variable that is not set.
 //!
 //! Such a value matters only if it is deployed. A later file can override it, and its service can be outside the
-//! selected profiles. The value therefore carries a mark through all merges, and [`Unresolved`] collects the marks that
-//! remain. Marks are delimited by Unicode's noncharacters, which are reserved for a program's internal use.
+//! selected profiles. The value therefore carries a mark through all merges, and [`Unresolved`] collects the marks
+//! that remain. Marks are delimited by Unicode's noncharacters, which are reserved for a program's internal use.
 
 use std::collections::BTreeSet;
 
