@@ -190,6 +190,7 @@ fn earlier_key_does_not_decrypt_a_new_value() {
 
     // The worker keeps its key while it is down.
     world.crash(1);
+    settle(&mut world);
     update(&mut world, 0, |spec| {
         constrain(spec, "node.role==manager");
         set_password(spec, "second");
@@ -277,6 +278,24 @@ fn stack_rollback_restores_encrypted_values() {
         world.apply(0, Command::RollbackStack(deployment)).unwrap();
         assert_eq!(shown(&mut world, 0).spec.task.env[..2], [db.task.env[0].as_str(), "COPY=later"]);
     }
+}
+
+#[test]
+fn first_encryption_does_not_block_a_stack_rollback() {
+    let db = database("node.role==manager");
+    let mut world = World::in_previous_format(2);
+    create(&mut world, db.clone());
+
+    let deployment = Deployment { stack: ObjectName::new("shop").unwrap(), id: 1 };
+    let command = Box::new(edited(&mut world, 0, |spec| set_password(spec, "second")));
+    world.apply(0, Command::InDeployment { deployment: deployment.clone(), command }).unwrap();
+    world.apply(0, Command::HoldFormat(false)).unwrap();
+    settle(&mut world);
+    update(&mut world, 0, |spec| spec.task.force_update += 1);
+
+    world.apply(0, Command::RollbackStack(deployment)).unwrap();
+    assert!(world.only_service(0).spec.task.has_ciphertext());
+    assert_eq!(shown(&mut world, 0).spec.task.env, db.task.env);
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! The command that undoes the last deployment of a stack.
 
+use alloc::borrow::Cow;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
 
-use super::{contents, deployments, rows, services};
+use super::{contents, deployments, encryption, rows, services};
 use crate::control::Context;
 use crate::control::upgrade::check_understood;
 use crate::intent::model::contents::ContentRef;
@@ -26,8 +27,12 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
         return Err(VersionError::Superseded(stack.clone()).into());
     }
 
-    let changes = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
-    let in_force = ctx.intent.services().map(|service| ctx.intent.in_force(service));
+    // The specs are compared in plain text, as in the preview. A value has not changed if it was only encrypted.
+    let mut decryptor = ctx.intent.decryptor();
+    let stored = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
+    let changes = stored.into_iter().map(|undo| decryptor.undo(&undo).unwrap_or(undo)).collect();
+    let in_force = ctx.intent.services().map(|service| ctx.intent.in_force(service).into_owned());
+    let in_force = in_force.map(|spec| Cow::Owned(decryptor.spec(spec)));
     let StackRollback { changes, .. } = StackRollback::new(changes, in_force, ctx.intent.data(DataKind::Secret));
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| match error {
@@ -57,9 +62,10 @@ fn undo_all(ctx: &mut Context, changes: &[Undo]) -> Result<(), CommandError> {
         }
 
         let current = undo.change.service().and_then(|name| ctx.intent.service_named(name)).cloned();
-        let in_force = current.as_ref().map(|service| ctx.intent.in_force(service));
+        let in_force = current.as_ref().map(|service| ctx.intent.in_force(service).into_owned());
+        let in_force = in_force.map(|spec| ctx.intent.decryptor().spec(spec));
         let has_completed = current.as_ref().is_some_and(|service| deployments::has_completed(ctx, service));
-        match (undo.reversal(in_force.as_deref(), has_completed), &current) {
+        match (undo.reversal(in_force.as_ref(), has_completed), &current) {
             (Reversal::Remove, Some(service)) => services::delete(ctx, service),
             (Reversal::Create(spec) | Reversal::Update(spec), _) => specs.push(spec),
             (Reversal::ChangedSince, Some(service)) => {
@@ -114,6 +120,7 @@ fn restore_services(ctx: &mut Context, specs: &mut Vec<ServiceSpec>, changes: &[
 }
 
 fn restore_service(ctx: &mut Context, spec: ServiceSpec, changes: &[Undo]) -> Result<Receipt, CommandError> {
+    let spec = encryption::encrypt(ctx, spec)?;
     let Some(current) = ctx.intent.service_named(&spec.name) else {
         contents::check_stored(ctx, &spec)?;
         let removal = changes.iter().find(|undo| undo.change.service() == Some(&spec.name));
