@@ -227,6 +227,39 @@ fn concurrent_updates_conflict_only_if_their_values_differ() {
 }
 
 #[test]
+fn first_encryption_does_not_undo_a_concurrent_change() {
+    let mut world = upgraded_with(database("node.role==manager"));
+    settle(&mut world);
+    // Both sides of the partition need the same ring, which this service creates.
+    let mut other = spec("other", 0);
+    other.task.env = vec!["A=1".into()];
+    create(&mut world, other);
+    let id = world.views(0).services.named("other").unwrap().id;
+    world.apply(0, Command::RemoveService(id)).unwrap();
+    settle(&mut world);
+
+    world.side.insert(1);
+    update(&mut world, 1, |spec| set_password(spec, "rotated"));
+    update(&mut world, 0, |spec| spec.task.image.reference = "db:2".into());
+    world.heal();
+
+    let task = shown(&mut world, 0).spec.task;
+    assert_eq!((task.env[0].as_str(), task.image.reference.as_str()), ("PASSWORD=rotated", "db:2"));
+}
+
+#[test]
+fn rollback_of_a_first_encryption_returns_to_the_revision_that_ran() {
+    let mut world = upgraded_with(database("node.role==manager"));
+    let revision = world.only_service(0).revision;
+
+    let deployment = Deployment { stack: ObjectName::new("shop").unwrap(), id: 1 };
+    let command = Box::new(edited(&mut world, 0, |spec| spec.task.image.reference = "db:2".into()));
+    world.apply(0, Command::InDeployment { deployment: deployment.clone(), command }).unwrap();
+    world.apply(0, Command::RollbackStack(deployment)).unwrap();
+    assert_eq!(world.only_service(0).revision, revision);
+}
+
+#[test]
 fn existing_service_is_encrypted_when_its_tasks_are_replaced() {
     let db = database("node.role==manager");
     let mut world = upgraded_with(db.clone());

@@ -262,8 +262,11 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
     };
     let history = next_history(ctx, current, &spec, starts_rollout && !backward);
 
-    let from = ctx.intent.in_force(current);
-    let update = Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &spec, starts_rollout };
+    // A value that is only encrypted has not changed, and must not override a concurrent change in a merge.
+    let mut decryptor = ctx.intent.decryptor();
+    let from = decryptor.spec(ctx.intent.in_force(current).into_owned());
+    let to = decryptor.spec(spec.clone());
+    let update = Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &to, starts_rollout };
     let changes = current.changes.after(&update);
 
     Service {
