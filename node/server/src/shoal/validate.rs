@@ -20,7 +20,7 @@ pub async fn service(
     let views = node.cluster.views();
     let spec = validate(&views, &given)?;
     let previous = views.services.named(spec.name.as_str()).map(|current| &current.spec);
-    check_effects(&given, previous)?;
+    check_effects(&given, &spec, previous)?;
     check_overlap(&spec, previous)?;
 
     // The core would reject this service only when the deployment has changed other objects already.

@@ -185,11 +185,12 @@ async fn check(
     let previous = current.map(|current| &current.spec);
 
     service_scope::check(networks, &spec)?;
-    check_effects(&spec, previous)?;
     let ignored = without_effect(&spec);
     let labels = label_warnings(&spec);
 
-    let mut spec = accept(&KnownObjects::of(&cluster.views()), spec)?;
+    let given = spec;
+    let mut spec = accept(&KnownObjects::of(&cluster.views()), given.clone())?;
+    check_effects(&given, &spec, previous)?;
     let kept_addresses =
         current.and_then(|current| protection::keep_addresses(&cluster.views(), headers, &current.id, &mut spec));
     check_placeholders(&cluster.views(), current.map(|current| &current.id), &spec)?;

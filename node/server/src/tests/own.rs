@@ -94,7 +94,7 @@ async fn mistyped_removal_fails_and_repeated_removal_succeeds() {
     served(async |cli| {
         cli.succeeds(
             "shoal service create -d --name new -p 5432:80 -p 8080:81 -e A=1 -l shoal.allow=10.0.0.0/8 \
-             --mount type=tmpfs,target=/a far:1",
+             --mount type=tmpfs,target=/a --container-label shoal.api=read far:1",
         )
         .await;
         let version = cli.get("/services/new").await["Version"].take();
@@ -104,11 +104,17 @@ async fn mistyped_removal_fails_and_repeated_removal_succeeds() {
             ("--publish-rm 5432:81", "matches nothing"),
             ("--mount-rm /b", "matches nothing"),
             ("--label-rm shoal.alow", "matches nothing"),
+            ("--label-rm shoal.api", "write `--container-label-rm shoal.api`"),
+            ("--container-label-rm shoal.apy", "matches nothing"),
             ("--env-rm A=1", "write `--env-rm A`"),
         ] {
             cli.fails_with(&format!("shoal service update -d --env-add B=2 {flags} new"), error).await;
         }
         assert_eq!(cli.get("/services/new").await["Version"], version);
+
+        cli.succeeds("shoal service create -d --name direct --network host -p published=81,target=81,mode=host far:1")
+            .await;
+        cli.fails_with("shoal service update -d --publish-rm 81 direct", "on the host network").await;
 
         for flags in [
             "--publish-rm 5432",

@@ -2,11 +2,14 @@
 //!
 //! Such an option is either repeated by a script, or it is mistyped and leaves in place what it was meant to remove.
 
-use anyhow::{Context, bail};
+use std::collections::HashMap;
+
+use anyhow::{Context, bail, ensure};
 use bollard::models::ServiceSpec;
 use clap::Parser;
 use shoal_api::labels::{Place, known};
 use shoal_client::Client;
+use shoal_cluster::intent::model::service::host_network;
 
 use super::{ServiceUpdateArgs, edit};
 use crate::commands::output::Output;
@@ -41,7 +44,17 @@ pub(super) async fn check(
 
     for flag @ GivenFlag { name, value } in removals {
         if matches(name, value, &current, client).await? {
+            ensure!(
+                name != "publish-rm" || !uses_host_network(&updated),
+                "--publish-rm cannot close a port on the host network, where the program listens directly: move \
+                 service {service} to another network with --network-rm host"
+            );
             continue;
+        }
+        if let Some(other) = other_label_option(name)
+            && matches(other, value, &current, client).await?
+        {
+            bail!("{value} is another kind of label: write `--{other} {value}`");
         }
         if let Some((key, _)) = value.split_once('=')
             && takes_key(name)
@@ -60,6 +73,21 @@ pub(super) async fn check(
     Ok(())
 }
 
+fn uses_host_network(spec: &ServiceSpec) -> bool {
+    let networks = spec.task_template.iter().flat_map(|task| task.networks.iter().flatten());
+    let mut targets = networks.filter_map(|network| network.target.as_deref());
+    targets.any(|target| target == host_network::NAME || target == host_network::id().to_string())
+}
+
+/// Returns the option that removes the other kind of label.
+fn other_label_option(option: &str) -> Option<&'static str> {
+    match option {
+        "label-rm" => Some("container-label-rm"),
+        "container-label-rm" => Some("label-rm"),
+        _ => None,
+    }
+}
+
 /// Returns `true` if an option removes by name what its `--…-add` option sets as `NAME=VALUE`.
 fn takes_key(option: &str) -> bool {
     ["env-rm", "label-rm", "container-label-rm", "sysctl-rm", "ulimit-rm", "generic-resource-rm"].contains(&option)
@@ -76,13 +104,22 @@ fn grants(flag: &GivenFlag, spec: &ServiceSpec) -> usize {
         "config-rm" => container.and_then(|container| container.configs.as_ref()).map(Vec::len),
         "mount-rm" => container.and_then(|container| container.mounts.as_ref()).map(Vec::len),
         "group-rm" => container.and_then(|container| container.groups.as_ref()).map(Vec::len),
-        // A correctly spelt label that is absent is no mistake.
-        "label-rm" if flag.value.starts_with(OWN_LABELS) && known(Place::Service).all(|name| name != flag.value) => {
-            spec.labels.as_ref().map(|labels| labels.keys().filter(|key| key.starts_with(OWN_LABELS)).count())
+        "label-rm" if is_misspelt(&flag.value, Place::Service) => spec.labels.as_ref().map(own_labels),
+        "container-label-rm" if is_misspelt(&flag.value, Place::Task) => {
+            container.and_then(|container| container.labels.as_ref()).map(own_labels)
         }
         _ => None,
     };
     count.unwrap_or_default()
+}
+
+/// A correctly spelt label that is absent is no mistake.
+fn is_misspelt(label: &str, place: Place) -> bool {
+    label.starts_with(OWN_LABELS) && known(place).all(|name| name != label)
+}
+
+fn own_labels(labels: &HashMap<String, String>) -> usize {
+    labels.keys().filter(|key| key.starts_with(OWN_LABELS)).count()
 }
 
 /// Returns `true` if an earlier version of a service has what an option removes.

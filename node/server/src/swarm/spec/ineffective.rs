@@ -14,7 +14,15 @@ use super::{place, show};
 use crate::http::error::{ApiError, abbreviate};
 
 /// Checks a spec that is about to replace `previous`, or to create a service.
-pub(crate) fn check_effects(spec: &DockerSpec, previous: Option<&ServiceSpec>) -> Result<(), ApiError> {
+///
+/// `accepted` is the converted spec, which lacks some of the settings that have no effect.
+pub(crate) fn check_effects(
+    spec: &DockerSpec,
+    accepted: &ServiceSpec,
+    previous: Option<&ServiceSpec>,
+) -> Result<(), ApiError> {
+    check_allow_list(accepted, previous)?;
+
     let previous = &previous.map_or_default(show);
     let name = spec.name.as_deref().unwrap_or_default();
 
@@ -25,13 +33,6 @@ pub(crate) fn check_effects(spec: &DockerSpec, previous: Option<&ServiceSpec>) -
         labels::check(Place::Volume, volume, own, before)?;
     }
 
-    if allow_list(spec).is_some() && allow_list(spec) != allow_list(previous) && !has_entrance(spec) {
-        return Err(ApiError::BadRequest(format!(
-            "service {name}: the label {ALLOW} has no effect without a published port or the label {HTTPS_LABEL}: set \
-             it together with one of them. Only networks restrict which other services reach a service"
-        )));
-    }
-
     let is_new = |text: &&str| place::ignored_preferences(previous).all(|known| known != *text);
     if let Some(text) = place::ignored_preferences(spec).find(is_new) {
         return Err(ApiError::BadRequest(format!(
@@ -40,6 +41,27 @@ pub(crate) fn check_effects(spec: &DockerSpec, previous: Option<&ServiceSpec>) -
         )));
     }
     Ok(())
+}
+
+fn check_allow_list(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Result<(), ApiError> {
+    let Some(list) = spec.labels.get(ALLOW) else { return Ok(()) };
+    let with_same_list = previous.filter(|previous| previous.labels.get(ALLOW) == Some(list));
+
+    let reason = if listens_on_host(spec) && !with_same_list.is_some_and(listens_on_host) {
+        "on the host network, where clients reach the program directly: use another network, or replace the label \
+         with a rule in the host's firewall"
+    } else if spec.endpoint.ports.is_empty() && !spec.labels.contains_key(HTTPS_LABEL) && with_same_list.is_none() {
+        "without a published port or an HTTPS route: set it together with one of them. Only networks restrict which \
+         other services reach a service"
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::BadRequest(format!("service {}: the label {ALLOW} has no effect {reason}", spec.name)))
+}
+
+/// Returns `true` if clients reach a service without passing a port or a route of shoal.
+fn listens_on_host(spec: &ServiceSpec) -> bool {
+    spec.task.container.host_network && (!spec.endpoint.ports.is_empty() || !spec.labels.contains_key(HTTPS_LABEL))
 }
 
 fn container(spec: &DockerSpec) -> Option<&TaskSpecContainerSpec> {
@@ -57,16 +79,6 @@ fn volume_labels(spec: &DockerSpec) -> impl Iterator<Item = (&str, &HashMap<Stri
         let labels = mount.volume_options.as_ref()?.labels.as_ref()?;
         Some((mount.source.as_deref().unwrap_or_default(), labels))
     })
-}
-
-fn allow_list(spec: &DockerSpec) -> Option<&String> {
-    spec.labels.as_ref()?.get(ALLOW)
-}
-
-/// Returns `true` if clients outside the cluster can reach the service.
-fn has_entrance(spec: &DockerSpec) -> bool {
-    let has_ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports).any(|ports| !ports.is_empty());
-    has_ports || spec.labels.as_ref().is_some_and(|labels| labels.contains_key(HTTPS_LABEL))
 }
 
 #[cfg(test)]
@@ -98,11 +110,25 @@ mod tests {
             (service(json!({}), json!({}), "zone"), "spread=zone has no effect"),
         ] {
             let given = serde_json::from_value(spec.clone()).unwrap();
+            let spec = accepted(spec).unwrap();
             for previous in [None, Some(&plain)] {
-                let error = check_effects(&given, previous).unwrap_err().to_string();
+                let error = check_effects(&given, &spec, previous).unwrap_err().to_string();
                 assert!(error.contains(expected), "{error}");
             }
-            check_effects(&given, Some(&accepted(spec).unwrap())).unwrap();
+            check_effects(&given, &spec, Some(&spec)).unwrap();
         }
+    }
+
+    #[test]
+    fn allow_list_cannot_follow_a_service_to_the_host_network() {
+        let mut spec = service(json!({"shoal.allow": "192.0.2.0/24"}), json!({}), "node.labels.zone");
+        spec["EndpointSpec"] = json!({"Ports": [{"TargetPort": 80, "PublishedPort": 80, "PublishMode": "host"}]});
+        let before = accepted(spec).unwrap();
+        let mut after = before.clone();
+        after.task.container.host_network = true;
+
+        check_allow_list(&before, None).unwrap();
+        assert!(check_allow_list(&after, Some(&before)).unwrap_err().to_string().contains("host network"));
+        check_allow_list(&after, Some(&after)).unwrap();
     }
 }
