@@ -77,6 +77,8 @@ pub struct Stack {
     pub configs: Vec<SecretOrConfig>,
     /// The images to build, by name. This is empty unless [`ReadContext::build`] is set.
     pub builds: BTreeMap<String, Build>,
+    /// The images that `pull_policy` forbids to pull.
+    pub unpulled: BTreeSet<String>,
     /// The order in which the services are deployed.
     pub dependencies: Dependencies,
     /// The values that `docker stack deploy` reads differently.
@@ -241,9 +243,11 @@ fn convert(
     errors.extend(network_mode::check_bridge(&entries).err());
 
     let mut builds = BTreeMap::new();
+    let mut unpulled = BTreeSet::new();
     let mut scope = service::ServiceContext {
         context,
         builds: &mut builds,
+        unpulled: &mut unpulled,
         networks: &mut networks,
         volumes: &volumes,
         secrets: &mut secrets,
@@ -279,6 +283,7 @@ fn convert(
         secrets: secrets.needed(),
         configs: configs.needed(),
         builds,
+        unpulled,
         dependencies,
         docker_readings,
         skipped,

@@ -29,6 +29,7 @@ use crate::security::{set_apparmor, set_seccomp};
 pub(super) struct ServiceContext<'a, 'b> {
     pub(super) context: &'a ReadContext<'b>,
     pub(super) builds: &'a mut BTreeMap<String, Build>,
+    pub(super) unpulled: &'a mut BTreeSet<String>,
     pub(super) networks: &'a mut Networks,
     pub(super) volumes: &'a Volumes,
     pub(super) secrets: &'a mut DataSection,
@@ -64,6 +65,7 @@ pub(super) fn read(
     let mut draft = Draft::default();
     let mut container_name = String::new();
     let mut build = None;
+    let mut may_pull = true;
     let mut device_requests = Vec::new();
     let mut has_nvidia_runtime = false;
     let mut resources = Vec::new();
@@ -75,6 +77,7 @@ pub(super) fn read(
             "build" => {
                 scope.warnings.push(format!("service {name}: `build` is ignored: pass --build to build the image"))
             }
+            "pull_policy" if at.text().is_ok_and(|policy| policy == "never" || policy == "build") => may_pull = false,
             "container_name" if at.is_null() => {}
             "container_name" => container_name = at.text()?,
             "deploy" => draft.deploy = deploy::read(&at)?,
@@ -112,6 +115,10 @@ pub(super) fn read(
         let default_name = format!("{}-{name}", scope.context.stack).to_lowercase();
         let image = draft.container.image.get_or_insert(default_name);
         errors.extend(build::add(image, at, scope.context, scope.secrets, scope.builds).err());
+    }
+
+    if !may_pull {
+        scope.unpulled.extend(draft.container.image.clone());
     }
 
     let has_image = draft.container.image.is_some();

@@ -214,13 +214,14 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
         ResolveImage::Always | ResolveImage::Changed => client.clone(),
     };
     let stack = files::read(&args.sources, args.stack.as_str(), args.build)?;
-    for warning in &stack.warnings {
-        output.warning_once(warning);
-    }
 
     // A worker does not return the full specs of services, so every service would appear to have changed.
     ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
     files::validate_on_node(&stack, client).await?;
+    shortfalls::check_unpulled(&stack, client).await?;
+    for warning in &stack.warnings {
+        output.warning_once(warning);
+    }
     volumes::check(args.stack.as_str(), &stack, client, output).await?;
 
     let built = builds::run(&stack, &args, client, output).await?;
@@ -235,6 +236,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
 
     let options = PlanOptions { prune: args.prune };
     let mut steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
+    shortfalls::check_variables(&stack.services, &existing)?;
     shortfalls::check_images(&existing.images)?;
     if args.wait.detach {
         shortfalls::check_detached(&stack.dependencies, &steps)?;

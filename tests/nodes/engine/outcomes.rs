@@ -109,6 +109,7 @@ fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {
 fn dropped_settings_are_errors(engines: &mut Engines) -> Result<()> {
     let files = [
         ("misplaced", "services: { web: { image: 'box:1', labels: { shoal.allow: 192.0.2.0/24 } } }"),
+        ("unpulled", "services: { web: { image: '127.0.0.1:9/missing:1', pull_policy: never } }"),
         ("network", "services: { web: { image: 'box:1' } }\nnetworks: { default: { labels: { shoal.allow: a } } }"),
     ];
     for (name, text) in files {
@@ -120,6 +121,7 @@ fn dropped_settings_are_errors(engines: &mut Engines) -> Result<()> {
         ("shoal stack deploy -c misplaced.yml dropped", "the label shoal.allow has no effect here"),
         ("shoal stack deploy -c misplaced.yml --dry-run dropped", "the label shoal.allow has no effect here"),
         ("shoal stack deploy -c network.yml dropped", "the label shoal.allow has no effect here"),
+        ("shoal stack deploy -c unpulled.yml dropped", "`pull_policy` forbids pulling it"),
         (&format!("{create} -l shoal.stickey=on box:1"), "did you mean shoal.sticky?"),
         (&format!("{create} --update-order start-first --mount src=dropped,dst=/data box:1"), "shoal.writers=many"),
         ("docker run --rm -l shoal.https=a.test:80 box:1 true", "shoal.https has no effect here"),

@@ -119,7 +119,10 @@ pub(super) async fn images(
     let names: BTreeSet<&String> =
         stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL)).collect();
     let lookups = names.into_iter().filter(|name| should_resolve(name)).map(async |name| {
-        let client = logins::logged_in(client, Some(name)).await;
+        let mut client = logins::logged_in(client, Some(name)).await;
+        if stack.unpulled.contains(name) {
+            client = client.without_resolving_images();
+        }
         (name, client.resolve_image(name).await)
     });
     let found: BTreeMap<_, _> =

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
-use shoal_compose::Dependencies;
+use bollard::models::ServiceSpec;
+use shoal_client::Client;
+use shoal_compose::{Dependencies, Stack};
 use shoal_images::Reference;
 
+use super::existing::Existing;
 use super::step::{Change, Step};
 use crate::commands::objects::ObjectKind;
 
@@ -26,6 +29,49 @@ pub(super) fn check_images(images: &BTreeMap<String, Result<String, String>>) ->
         "{}\nTo deploy with the images that the services run now, pass --resolve-image changed",
         errors.join("\n")
     );
+    Ok(())
+}
+
+/// Fails if a name without a value in `environment` would take a value from a service, as when `.env` is missing.
+pub(super) fn check_variables(services: &[ServiceSpec], existing: &Existing) -> anyhow::Result<()> {
+    let mut lost = Vec::new();
+    for spec in services {
+        let service = spec.name.as_deref().unwrap_or_default();
+        let Some(current) = existing.service(service).and_then(|service| service.spec.as_ref()) else { continue };
+        for (name, value) in environment(current).iter().filter_map(|entry| entry.split_once('=')) {
+            if !value.is_empty() && environment(spec).iter().any(|entry| entry == name) {
+                lost.push(format!("{name} of {service}"));
+            }
+        }
+    }
+
+    ensure!(
+        lost.is_empty(),
+        "these variables have a value now, but are not set for this deployment: {}. Set them, or write `NAME=` to \
+         deploy an empty value",
+        lost.join(", ")
+    );
+    Ok(())
+}
+
+fn environment(spec: &ServiceSpec) -> &[String] {
+    let container = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
+    container.and_then(|container| container.env.as_deref()).unwrap_or_default()
+}
+
+/// Fails if an image that must not be pulled is missing, and this deployment does not build it.
+pub(super) async fn check_unpulled(stack: &Stack, client: &Client) -> anyhow::Result<()> {
+    for image in stack.unpulled.iter().filter(|image| !stack.builds.contains_key(*image)) {
+        match client.image(image).await {
+            Ok(_) => {}
+            Err(error) if error.is_status(404) => {
+                bail!(
+                    "this node lacks the image {image}, and `pull_policy` forbids pulling it: pass --build, or load it"
+                )
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
     Ok(())
 }
 
@@ -59,6 +105,23 @@ mod tests {
         let check = |image: &str| check_images(&[(image.to_owned(), Err("timeout".to_owned()))].into());
         assert!(check("web:1").unwrap_err().to_string().contains("--resolve-image changed"));
         check(&format!("web@sha256:{}", "0".repeat(64))).unwrap();
+    }
+
+    #[test]
+    fn unset_name_does_not_take_the_value_of_a_service() {
+        let spec = |entry: &str| -> ServiceSpec {
+            let spec = serde_json::json!({"Name": "db", "TaskTemplate": {"ContainerSpec": {"Env": [entry]}}});
+            serde_json::from_value(spec).unwrap()
+        };
+        let check = |before: &str, after: &str| {
+            let service = bollard::models::Service { spec: Some(spec(before)), ..Default::default() };
+            check_variables(&[spec(after)], &Existing::new(Vec::new(), Vec::new(), Vec::new(), vec![service]))
+        };
+
+        let error = check("PASSWORD=hidden", "PASSWORD").unwrap_err().to_string();
+        assert!(error.contains("PASSWORD of db") && !error.contains("hidden"), "{error}");
+        check("PASSWORD=hidden", "PASSWORD=").unwrap();
+        check("PASSWORD", "PASSWORD").unwrap();
     }
 
     #[test]
