@@ -65,6 +65,10 @@ pub fn to_join(args: &UpArgs) -> anyhow::Result<Option<Token>> {
         (None, false) => {
             bail!("--seed needs --token-file FILE or --token TOKEN: run `shoal join-token` on a manager to get a token")
         }
+        (Some(_), false) if args.autolock || args.cert_expiry.is_some() || args.ca_cert.is_some() => bail!(
+            "--autolock, --cert-expiry and --ca-cert apply only to a new cluster: join without them, and change the \
+             cluster with `shoal update` or `shoal ca rotate`"
+        ),
         (token, _) => Ok(token),
     }
 }

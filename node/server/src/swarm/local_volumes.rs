@@ -33,6 +33,7 @@ pub(super) async fn hand_over(
     let request = InventoryRequest { names: names.clone(), ..InventoryRequest::default() };
     let inventories = inventories::of_all(node, &request).await;
     let views = node.cluster.views();
+    check_answers(&views, &names, &inventories)?;
     let chosen = choose(&views, spec, &names, &inventories)?;
 
     let service = &spec.name;
@@ -51,17 +52,26 @@ pub(super) async fn hand_over(
         node.cluster.apply(Command::PlaceVolume { name, node: to }).await?;
     }
 
-    for (id, inventory) in &inventories {
+    Ok(warnings)
+}
+
+/// Fails if a node that is up has not listed its volumes, because it may have the data.
+fn check_answers(views: &Views, names: &BTreeSet<VolumeName>, inventories: &Inventories) -> Result<(), ApiError> {
+    for (id, inventory) in inventories {
         match inventory {
             // Other messages already report a node that is down, and a command that needs a manager.
             Ok(_) | Err(InventoryError::NotUp(_) | InventoryError::NotManager) => {}
             Err(error) => {
-                let place = node_name(&views, id);
-                warnings.push(format!("cannot ask {place} for its local volumes ({error}), so {service} ignores them"));
+                let names = names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(", ");
+                return Err(ApiError::Unavailable(format!(
+                    "cannot ask {} whether it has data for {names} ({error}): try again, or create empty volumes \
+                     with `shoal volume create`",
+                    node_name(views, id)
+                )));
             }
         }
     }
-    Ok(warnings)
+    Ok(())
 }
 
 /// Returns the volumes that the tasks of `spec` would create. A global service uses the volumes of each node as they
