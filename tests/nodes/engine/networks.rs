@@ -130,7 +130,8 @@ fn ports_and_outbound_access(engines: &mut Engines) -> Result<()> {
     is_blocked(engines, WORKER, "shut", &public)?;
 
     engines.sh(ALONE, "docker stop web")?;
-    engines.prints(ALONE, "{ ss -ltn; nft list ruleset; } | grep -c 18080 || true", "0")?;
+    // The record of recent clients expires by itself.
+    engines.prints(ALONE, "{ ss -ltn; nft list ruleset; } | grep -v expires | grep -c 18080 || true", "0")?;
     engines.sh(WORKER, "docker rm -f shut; docker network rm closed").map(drop)
 }
 

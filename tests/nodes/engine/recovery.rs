@@ -67,7 +67,8 @@ fn restart_policies_apply_after_a_stop_and_a_power_loss(engines: &mut Engines) -
 
 fn crashes_during_create_and_remove_leave_nothing_behind(engines: &mut Engines) -> Result<()> {
     const TRACES: &str = "find data/standalone/{,runtime/}containers -mindepth 1; docker volume ls -q | sort
-        ip -brief link show type veth | grep -cv shoal-in; nft list ruleset | grep -c 1808[1-3] || true";
+        ip -brief link show type veth | grep -cv shoal-in
+        nft list ruleset | grep -v expires | grep -c 1808[1-3] || true";
     engines.soon(ALONE, "ip -brief link show type veth | grep -cv shoal-in", "1")?;
     let before = engines.sh(ALONE, TRACES)?;
 

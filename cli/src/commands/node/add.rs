@@ -62,8 +62,8 @@ pub struct AddArgs {
     /// or a release archive in its directory].
     #[arg(long, env = "SHOAL_NODE_BINARY", value_name = "FILE")]
     binary: Vec<PathBuf>,
-    /// Add the rules that shoal needs to the machine's ufw or firewalld. A published port is opened only if you confirm
-    /// it on a terminal or name it with `--open`.
+    /// Add the rules that shoal needs to the machine's ufw or firewalld. A published port is opened only if you
+    /// confirm it on a terminal or name it with `--open`.
     #[arg(long)]
     fix_firewall: bool,
     #[command(flatten)]
@@ -152,7 +152,7 @@ async fn record_address(manager: &Client, standing: &Standing, host: &SshHost) -
     Ok(())
 }
 
-/// Offers to open the cluster's published ports, which the node did not know before it joined. Returns `true` on success.
+/// Offers to open the cluster's published ports, which were unknown before the join. Returns `true` on success.
 async fn open_published_ports(
     client: &Client,
     standing: &Standing,
