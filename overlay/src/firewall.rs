@@ -7,6 +7,7 @@ mod cleanup;
 mod conntrack;
 mod contacted;
 pub(crate) mod foreign;
+mod forward_rules;
 pub(crate) mod load_balancer;
 pub(crate) mod local;
 pub mod managed;

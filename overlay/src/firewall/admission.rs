@@ -3,6 +3,9 @@
 //! The first packet of a connection is not translated, so it passes the input chains of all tables. If they accept it,
 //! it returns through a [`Shortcut`], and only then do the [local tables](super::local) translate it. Without these
 //! rules, such clients reach the daemon's proxy, so the host's firewall still applies.
+//!
+//! A forward rule that names an input interface would not match the packet on the shortcut. On such an interface, the
+//! first packet only admits its client, and the client's next packet is translated directly.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,6 +16,7 @@ use futures::executor::block_on;
 use super::batch::{self, Fingerprint};
 use super::changes::{Changes, Family, Field, Value, set_difference};
 use super::foreign;
+use super::forward_rules::{Selected, filtered_interfaces};
 use super::local::BRIDGE_GROUP;
 use super::managed::FirewallError;
 use super::netlink::Netfilter;
@@ -28,6 +32,8 @@ use crate::link::notifications::Changed;
 pub(crate) const ADMITTED_GROUP: u32 = TASK_GROUP + 5;
 /// The packet mark of these clients while another firewall checks their reverse path.
 pub(crate) const ADMITTED_MARK: u32 = 0x1000_0000;
+/// The packet mark of a client that must send its first packet again.
+pub(super) const RETRY_MARK: u32 = 0x2000_0000;
 
 const NAME: &str = "shoal_ports";
 const FAMILIES: &[libc::c_int] = &[libc::NFPROTO_IPV4, libc::NFPROTO_IPV6];
@@ -56,6 +62,8 @@ pub(super) struct Loaded {
     ports: BTreeSet<HostPort>,
     /// The indexes of the shortcut's ends. The rules store the index instead of the name.
     ends: [u32; 2],
+    /// The interfaces by which another firewall filters forwarded packets.
+    filtered: BTreeSet<Selected>,
     fingerprint: Fingerprint,
 }
 
@@ -84,20 +92,23 @@ impl Admission {
 
         *self = Self::Unknown;
         let ends = set_shortcut()?;
-        nft::load(&script(&ports))?;
-        *self = Self::Loaded(Loaded { ports, ends, fingerprint: Fingerprint::read(NAME, FAMILIES) });
+        let filtered = filtered_interfaces(&nft::ruleset()?);
+        nft::load(&script(&ports, &filtered))?;
+        *self = Self::Loaded(Loaded { ports, ends, filtered, fingerprint: Fingerprint::read(NAME, FAMILIES) });
         Ok(())
     }
 
     /// Repairs the shortcut, and makes the next call of [`Self::apply`] restore the tables if that is needed.
     pub(super) fn check(&mut self, changed: &Changed) {
-        let Self::Loaded(Loaded { ends, fingerprint, .. }) = self else { return };
+        let Self::Loaded(Loaded { ends, filtered, fingerprint, .. }) = self else { return };
 
         let is_affected = changed.has_routing() || ends.iter().any(|end| changed.has_interface(*end));
         let is_replaced = is_affected && !set_shortcut().is_ok_and(|current| current == *ends);
         let is_damaged = changed.has_packet_rules() && fingerprint.is_damaged();
         let is_missing = changed.is_empty() && !batch::has_named_table(NAME, Family::V4);
-        if is_replaced || is_damaged || is_missing {
+        let is_outdated = (changed.has_packet_rules() || changed.has_foreign_rules())
+            && nft::ruleset().is_ok_and(|ruleset| filtered_interfaces(&ruleset) != *filtered);
+        if is_replaced || is_damaged || is_missing || is_outdated {
             *self = Self::Unknown;
         }
     }
@@ -151,7 +162,7 @@ pub(super) fn forget_knocked() {
     let _ = nft::load(&format!("flush set ip {NAME} knocked\nflush set ip6 {NAME} knocked\n"));
 }
 
-fn script(ports: &BTreeSet<HostPort>) -> String {
+fn script(ports: &BTreeSet<HostPort>, filtered: &BTreeSet<Selected>) -> String {
     let shortcut = Shortcut::CONTAINERS;
     let own = format!("{{ {TASK_GROUP}, {TUN_GROUP}, {SHORTCUT_GROUP}, {BRIDGE_GROUP}, {ADMITTED_GROUP} }}");
     let template = TABLE.replace("OWN", &own).replace("SENDER", &format!("{:?}", shortcut.sender));
@@ -163,6 +174,10 @@ fn script(ports: &BTreeSet<HostPort>) -> String {
     ] {
         let table = template.replace("FAMILY", family).replace("ADDRESS", address);
         script += &table.replace("UNROUTABLE", unroutable).replace("PEER", &peer);
+        for condition in filtered.iter().map(Selected::condition) {
+            script +=
+                &format!("add rule {family} {NAME} filtered {condition} meta mark set meta mark or {RETRY_MARK}\n");
+        }
     }
 
     // firewalld's reverse path filter has the priority `filter + 10`, and looks the source up with the packet's mark.

@@ -290,7 +290,7 @@ impl Listing {
 
 /// Returns `true` for our own tables and for firewalld's, including the table that drops packets during a reload.
 /// None of them needs custom rules.
-fn is_known(table: &str) -> bool {
+pub(super) fn is_known(table: &str) -> bool {
     table.split(' ').nth(1).is_some_and(|name| name.starts_with("firewalld") || name.starts_with("shoal"))
 }
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use shoal_sys::error_chain::chain;
 
-use super::admission::{ADMITTED_GROUP, Admission};
+use super::admission::{ADMITTED_GROUP, Admission, RETRY_MARK};
 use super::batch::Fingerprint;
 use super::changes::{Changes, Family, Field, Value, map_difference, set_difference};
 use super::load_balancer::SPARE_DNS_PORT;
@@ -161,6 +161,7 @@ impl LocalPolicy {
             ("BRIDGES", BRIDGE_GROUP.to_string()),
             ("PORTS", PORT_GROUP.to_string()),
             ("ADMITTED", ADMITTED_GROUP.to_string()),
+            ("RETRY", RETRY_MARK.to_string()),
             ("LINKS", link_groups()),
             ("RESOLVER", RESOLVER.to_string()),
             ("DNS_PORT", SPARE_DNS_PORT.to_string()),

@@ -27,6 +27,7 @@ const INTERFACES_MAX: usize = 1024;
 const NETCONFA_IFINDEX: u16 = 1;
 /// The attributes that name a chain, and the chain of a rule. See `linux/netfilter/nf_tables.h`.
 const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_RULE_TABLE: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
 
 const ADDRESS_GROUPS: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
@@ -70,11 +71,20 @@ pub struct Changed {
     routes: bool,
     /// Whether an nftables table, chain or rule was deleted.
     packet_rules: bool,
+    /// Whether a rule was added to an nftables table of another program.
+    foreign_rules: bool,
 }
 
 impl Changed {
     pub fn everything() -> Self {
-        Self { is_everything: true, interfaces: BTreeSet::new(), routing: true, routes: true, packet_rules: true }
+        Self {
+            is_everything: true,
+            interfaces: BTreeSet::new(),
+            routing: true,
+            routes: true,
+            packet_rules: true,
+            foreign_rules: true,
+        }
     }
 
     pub fn has_interface(&self, index: u32) -> bool {
@@ -87,6 +97,10 @@ impl Changed {
 
     pub fn has_packet_rules(&self) -> bool {
         self.packet_rules
+    }
+
+    pub(crate) fn has_foreign_rules(&self) -> bool {
+        self.foreign_rules
     }
 
     pub(crate) fn has_routing(&self) -> bool {
@@ -102,6 +116,7 @@ impl Changed {
         self.routing |= other.routing;
         self.routes |= other.routes;
         self.packet_rules |= other.packet_rules;
+        self.foreign_rules |= other.foreign_rules;
         if other.is_everything || self.interfaces.len() > INTERFACES_MAX {
             *self = Self::everything();
         }
@@ -138,7 +153,10 @@ impl Changed {
                 Some(index) if index.cast_signed() > 0 => self.interfaces.extend([index]),
                 _ => self.routing = true,
             },
-            _ => self.packet_rules |= removes_packet_rules(kind, payload),
+            _ => {
+                self.packet_rules |= removes_packet_rules(kind, payload);
+                self.foreign_rules |= adds_foreign_rule(kind, payload);
+            }
         }
     }
 }
@@ -155,6 +173,13 @@ fn removes_packet_rules(kind: u16, payload: &[u8]) -> bool {
     let mut attributes = NlasIterator::new(payload.get(4..).unwrap_or_default()).into_iter().flatten();
     !attributes
         .any(|attribute| attribute.kind_bare() == chain_name && attribute.value().starts_with(ROUND_ROBIN.as_bytes()))
+}
+
+fn adds_foreign_rule(kind: u16, payload: &[u8]) -> bool {
+    let mut attributes = NlasIterator::new(payload.get(4..).unwrap_or_default()).into_iter().flatten();
+    kind.to_be_bytes().map(i32::from) == [libc::NFNL_SUBSYS_NFTABLES, libc::NFT_MSG_NEWRULE]
+        && attributes
+            .any(|attribute| attribute.kind_bare() == NFTA_RULE_TABLE && !attribute.value().starts_with(b"shoal"))
 }
 
 fn number(bytes: &[u8]) -> Option<u32> {

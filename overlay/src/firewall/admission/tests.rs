@@ -177,6 +177,40 @@ fn input_rules_of_the_host_decide_on_clients() {
 
 #[test]
 #[ignore = "needs root"]
+fn forward_rules_that_name_an_interface_still_apply() {
+    in_new_namespace(|| {
+        let (container, neighbour, mut policy) = site();
+        for version in &VERSIONS {
+            for port in [8080, 8081, 8082] {
+                let host = at(version.any, port);
+                policy.ports.insert(PortForward { is_udp: false, host, container: at(version.container, 80) });
+            }
+        }
+        let mut firewall = LocalFirewall::default();
+        firewall.apply(policy.clone()).unwrap();
+        let _listener = container.run(|| TcpListener::bind("[::]:80").unwrap());
+
+        let mine = r#"table inet mine {
+            chain in { type filter hook input priority 0; iifname "outer" tcp dport 8081 reject with tcp reset; }
+            chain through { type filter hook forward priority 0; ct state established,related accept
+                iifname "outer" meta l4proto tcp ct original proto-dst 8082 reject with tcp reset; }
+        }"#;
+        nft::load(mine).unwrap();
+        firewall.check(&Changed::everything());
+        firewall.apply(policy).unwrap();
+        firewall.check_admission().unwrap();
+
+        for version in &VERSIONS {
+            neighbour.dial(version.host, 8080).unwrap();
+            for port in [8081, 8082] {
+                assert_eq!(neighbour.dial(version.host, port).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn only_chosen_containers_reach_cloud_metadata() {
     in_new_namespace(|| {
         let (container, neighbour, closed) = site();
