@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_api::lenient::read_model;
 use shoal_api::release::{self, PREVIOUS_VERSION};
-use shoal_api::services::NO_RESOLVE_IMAGE_HEADER;
+use shoal_api::services::{NO_RESOLVE_IMAGE_HEADER, PORT_ADDRESSES_HEADER};
 use shoal_api::status::WARNING_HEADER;
 use shoal_api::versions::DEPLOYMENT_HEADER;
 
@@ -42,7 +42,7 @@ impl Client {
             uri.push('/');
             uri.push_str(&encoded(segment));
         }
-        let mut head = Builder::new().method(method).header(HOST, "shoal");
+        let mut head = Builder::new().method(method).header(HOST, "shoal").header(PORT_ADDRESSES_HEADER, "1");
         if let Some(deployment) = &self.deployment {
             head = head.header(DEPLOYMENT_HEADER, deployment);
         }

@@ -12,7 +12,7 @@ pub(crate) fn is_discovery(method: &Method, path: &str, headers: &HeaderMap) -> 
 }
 
 /// Returns `true` if a request comes from shoal's CLI or dashboard.
-pub(crate) fn is_shoal_client(headers: &HeaderMap) -> bool {
+fn is_shoal_client(headers: &HeaderMap) -> bool {
     !headers.contains_key(USER_AGENT) && headers.get(HOST).is_some_and(|host| host == "shoal")
 }
 
