@@ -115,8 +115,11 @@ fn restrictions_are_kept(node: &Lone) -> Result<()> {
     ensure_contains(&node.ok("service inspect shop_web")?, &["@127.0.0.1", "192.0.2.0/24", "front"])?;
 
     // Only shoal's client can write an address, so only it can remove one.
-    let widen = "service update --detach --publish-rm 80 --publish-add 8080:80 shop_web";
-    ensure_contains(&node.docker(widen)?, &["keeps port 8080/tcp on 127.0.0.1"])?;
+    let path = node.path("docker.yml");
+    let web = format!("image: '{IMAGE}', ports: ['8080:80'], deploy: {{ replicas: 0 }}");
+    std::fs::write(&path, format!("version: '3.8'\nservices: {{ web: {{ {web} }} }}"))?;
+    let printed = node.docker(&format!("stack deploy --resolve-image never -c {} shop", path.display()))?;
+    ensure_contains(&printed, &["keeps port 8080/tcp on 127.0.0.1"])?;
     ensure_contains(&node.ok("service ls")?, &["127.0.0.1:8080->80"])?;
     node.ok("service update --detach --publish-rm 8080:80/tcp --publish-add 8080:80/tcp shop_web")?;
     ensure_contains(&node.ok("service ls")?, &["*:8080->80"])

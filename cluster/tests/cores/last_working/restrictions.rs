@@ -61,7 +61,7 @@ fn automatic_rollback_keeps_restrictions_for_all_later_changes() {
 
 #[test]
 fn automatic_rollback_in_the_previous_format_has_the_result_of_the_previous_release() {
-    let mut world = open(World::in_previous_format(1));
+    let mut world = open(World::in_previous_format(2));
     deploy(&mut world, 2, published(2, LOOPBACK, &[]));
     fail_release(&mut world, 2);
     assert_eq!(world.core(0).intent().in_force(&world.only_service(0)).endpoint.ports, [port("")]);
@@ -73,7 +73,7 @@ fn rollbacks_by_an_operator_keep_restrictions() {
         [|world| roll_back(world, None), |world| roll_back(world, Some(2)), |world| roll_back_stack(world, 2).unwrap()];
     for rollback in rollbacks {
         for pairs in [&[ALLOW][..], &[ALLOW, CANARY]] {
-            let mut world = open(World::in_previous_format(1));
+            let mut world = open(World::in_previous_format(2));
             deploy(&mut world, 2, published(2, LOOPBACK, pairs));
             world.run(MINUTE);
             rollback(&mut world);

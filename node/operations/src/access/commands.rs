@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use shoal_cluster::intent::model::deployment::rollback::StackRollback;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
@@ -19,7 +20,6 @@ use super::meaning::{self, canonical};
 use super::ownership::{Ownership, has_prefix};
 use super::privileges::{self, Class};
 use super::{deny, stack_of};
-use crate::describe::rollouts::stack_rollback;
 
 /// The range from which the core chooses published ports.
 const AUTOMATIC_PORTS: Range<u16> = CHOSEN_FIRST..CHOSEN_FIRST + CHOSEN_COUNT;
@@ -287,7 +287,10 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
-    let changes = stack_rollback(ownership.views, deployment).changes;
+    let Views { deployments, encrypted, services, secrets, .. } = ownership.views;
+    let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
+    let in_force = services.iter().map(|service| ownership.views.in_force(service));
+    let StackRollback { changes, .. } = StackRollback::new(changes, in_force, secrets);
 
     // The services can refer to objects that the same rollback restores.
     let mut views = ownership.views.clone();

@@ -6,8 +6,6 @@ use bollard::models::{ServiceUpdateStatus, ServiceUpdateStatusStateEnum as Docke
 use shoal_api::canary::rates;
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
-use shoal_cluster::intent::model::deployment::Deployment;
-use shoal_cluster::intent::model::deployment::rollback::StackRollback;
 use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{Authority, FailureAction, Verdict};
@@ -71,13 +69,6 @@ pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -
             &format!(": to return to a version that worked, run `shoal service rollback --to {} {name}`", base.version);
     }
     Some(warning)
-}
-
-/// Returns what the rollback of a deployment would restore and keep.
-pub fn stack_rollback(views: &Views, deployment: &Deployment) -> StackRollback {
-    let changes =
-        views.deployments.reversible(deployment, &views.encrypted, |name| views.services.named(name.as_str()));
-    StackRollback::new(changes, views.services.iter().map(|service| views.in_force(service)), &views.secrets)
 }
 
 /// Returns the progress of a service's rollout in Docker's format, or `None` if it never had a rollout.

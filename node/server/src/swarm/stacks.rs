@@ -13,6 +13,7 @@ use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::versions::{DEPLOYMENT_HEADER, OutdatedFile, RollbackAction, RollbackPlan, RollbackStep};
 use shoal_cluster::intent::model::contents::ContentRef;
+use shoal_cluster::intent::model::deployment::rollback::StackRollback;
 use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, is_replaced_since};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::io::VersionError;
@@ -20,7 +21,6 @@ use shoal_cluster::name::Name;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Views};
 use shoal_operations::cluster::{ClusterAccess, in_deployment};
-use shoal_operations::describe::rollouts::stack_rollback;
 
 use super::changes;
 use crate::http::body::drain;
@@ -94,7 +94,10 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
     let changes = views.deployments.with_repeated(&deployment);
-    let rollback = stack_rollback(views, &deployment);
+    let reversible =
+        views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
+    let in_force = views.services.iter().map(|service| views.in_force(service));
+    let rollback = StackRollback::new(reversible, in_force, &views.secrets);
 
     let mut warnings = replaced_since(views, &changes);
     warnings.extend(rollback.restrictions.iter().map(ToString::to_string));

@@ -102,7 +102,10 @@ fn running(spec: &ServiceSpec) -> Service {
 /// Returns the objects that exist after a file has been deployed.
 fn deployed(text: &str) -> Existing {
     let stack = stack(text);
-    let networks = stack.networks.iter().map(|declared| network(&declared.name, declared.labels.clone()));
+    let networks = stack.networks.iter().map(|declared| bollard::models::Network {
+        internal: Some(declared.internal),
+        ..network(&declared.name, declared.labels.clone())
+    });
     let secrets = stack.secrets.iter().map(|blob| shown(&blob.name, None, blob.labels.clone()));
     let config = |blob: &SecretOrConfig| {
         let bytes = String::from_utf8(blob.data.clone().unwrap_or_default()).unwrap();

@@ -19,8 +19,8 @@ use crate::name::Name;
 /// The first format in which automatic rollbacks keep restrictions. Every node derives their result by itself.
 pub(crate) const FORMAT_WITH_RESTRICTIONS: u16 = 19;
 
-/// In the message of an update status, this precedes the restrictions that an automatic rollback keeps. Docker's status
-/// has no other field for them.
+/// In the message of an update status, this precedes the restrictions that an automatic rollback keeps. Docker's
+/// status has no other field for them.
 pub const KEPT_SEPARATOR: &str = "; ";
 
 /// The maximum number of restrictions that a message names. A range can have thousands of ports.
