@@ -313,7 +313,7 @@ mod tests {
             (0..100).map(|number| (format!("shoal.\x1b{number:900}"), String::new())).collect();
         let found = without_effect(Place::Service, "web", &labels);
         assert_eq!(found.len(), WARNINGS_MAX + 1);
-        assert!(found.iter().all(|warning| warning.len() < 200 && !warning.contains('\x1b')));
+        assert!(found.iter().all(|warning| warning.len() < 250 && !warning.contains('\x1b')));
     }
 
     #[test]

@@ -56,7 +56,7 @@ fn operator_can_hold_the_format() {
 
 #[test]
 fn access_to_the_host_waits_for_nodes_that_apply_it() {
-    let mut world = World::in_previous_format(1);
+    let mut world = World::in_previous_format(2);
     let commands = [("root", "shoal.privileged", "on"), ("top", "shoal.pid", "host")].map(|(name, label, value)| {
         let mut spec = spec(name, 1);
         spec.task.labels.insert(label.to_owned(), value.to_owned());

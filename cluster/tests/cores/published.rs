@@ -148,7 +148,7 @@ fn host_port_allows_one_task_per_node() {
 
 #[test]
 fn port_with_an_address_waits_for_nodes_that_apply_it() {
-    let mut world = World::in_previous_format(1);
+    let mut world = World::in_previous_format(2);
     let limited = |name: &str, published, address: [u8; 4]| {
         let mut spec = publishing(name, published);
         spec.endpoint.ports[0].set_address(Some(address.into()));

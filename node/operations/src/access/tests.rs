@@ -145,7 +145,9 @@ fn updates_and_rollbacks_gain_no_privileges() {
         assert!(may_update(&[], &[change]) && may_roll_back_to(change), "harmless change {index}");
     }
     for (index, &change) in FIXED.iter().chain(HOST).enumerate() {
-        assert!(!may_update(&[], &[change]) && !may_roll_back_to(change), "privilege {index}");
+        // A rollback does not bring back a closed port or the trust in deploy keys.
+        let is_dropped = spec("shop", &[change]).keep_restrictions(&spec("shop", &[]), &[]).is_some();
+        assert!(!may_update(&[], &[change]) && may_roll_back_to(change) == is_dropped, "privilege {index}");
     }
 }
 
