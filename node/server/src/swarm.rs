@@ -10,7 +10,7 @@ pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod nodes;
 pub(crate) mod ports;
-mod protection;
+pub(crate) mod protection;
 mod reloads;
 pub mod rollouts;
 pub(crate) mod schedules;

@@ -14,9 +14,9 @@ use shoal_operations::describe::names::node_name;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::networks::NetworkAccess;
-use crate::swarm::ports;
 use crate::swarm::spec::{check_effects, validate};
 use crate::swarm::writers::check_overlap;
+use crate::swarm::{ports, protection};
 
 /// Assumes that the spec's networks, secrets and configs exist, because a stack creates them later.
 pub async fn service(
@@ -29,6 +29,7 @@ pub async fn service(
     check_effects(&given, &spec, previous)?;
     check_overlap(&spec, previous)?;
     check_format(&views, &spec, previous)?;
+    protection::check_update(&views, &spec)?;
 
     // The core would reject this service only when the deployment has changed other objects already.
     let accepted = previous.map_or_default(|previous| previous.volumes_with_second_writer());

@@ -2,8 +2,12 @@
 
 use axum::http::HeaderMap;
 use shoal_api::services::PORT_ADDRESSES_HEADER;
+use shoal_cluster::intent::model::canary::CANARY_LABEL;
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::update::FailureAction;
 use shoal_cluster::{ServiceId, Views};
+
+use crate::http::error::ApiError;
 
 /// Names the restrictions that a rollback is about to keep.
 pub(super) fn kept_by_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
@@ -24,4 +28,37 @@ pub(super) fn keep_addresses(
         return None;
     }
     Some(spec.keep_port_addresses(&views.in_force(views.service(id)?))?.to_string())
+}
+
+/// Rejects a `service rollback` that cannot keep the service's restrictions.
+pub(super) fn check_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Result<(), ApiError> {
+    let Some(service) = views.service(id) else { return Ok(()) };
+    let Some(target) = views.rollback_target(service, to) else { return Ok(()) };
+    check_return(&target.spec, &views.in_force(service))
+}
+
+/// Rejects a return to an earlier spec on the host network, where the current restrictions would not apply.
+pub(super) fn check_return(earlier: &ServiceSpec, current: &ServiceSpec) -> Result<(), ApiError> {
+    if !earlier.escapes_restrictions_of(current) {
+        return Ok(());
+    }
+    Err(ApiError::Conflict(format!(
+        "the rollback would return service {} to the host network, where its port addresses and shoal.allow do not \
+         apply: to admit all clients, deploy the earlier settings as an update",
+        current.name
+    )))
+}
+
+/// Rejects an update whose automatic rollback could not keep its restrictions.
+pub(crate) fn check_update(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let Some(service) = views.services.named(spec.name.as_str()) else { return Ok(()) };
+    let rolls_back = spec.update.failure_action == FailureAction::Rollback || spec.labels.contains_key(CANARY_LABEL);
+    if !rolls_back || !views.in_force(service).escapes_restrictions_of(spec) {
+        return Ok(());
+    }
+    Err(ApiError::Conflict(format!(
+        "an automatic rollback would return service {} to the host network, where its port addresses and shoal.allow \
+         do not apply: make this update with the failure action pause, and without a canary",
+        spec.name
+    )))
 }

@@ -193,6 +193,7 @@ async fn check(
     check_effects(&given, &spec, previous)?;
     let kept_addresses =
         current.and_then(|current| protection::keep_addresses(&cluster.views(), headers, &current.id, &mut spec));
+    protection::check_update(&cluster.views(), &spec)?;
     check_placeholders(&cluster.views(), current.map(|current| &current.id), &spec)?;
     schedules::check(previous, &spec)?;
     check_access_labels(previous, &spec)?;
@@ -277,6 +278,7 @@ pub(crate) async fn update(
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
         let kept = data_versions::kept_secrets_warning(&cluster.views(), &id, to);
         let unproven = unproven_target_warning(&cluster.views(), &id, to);
+        protection::check_rollback(&cluster.views(), &id, to)?;
         let restricted = protection::kept_by_rollback(&cluster.views(), &id, to);
         let applied = cluster.apply(Command::RollbackService { id, version, to }).await?;
         return Ok(Json(Stored::from(applied).and(replaced).and(overwritten).and(kept).and(unproven).and(restricted)));

@@ -176,6 +176,9 @@ fn service_step(views: &Views, undo: &Undo, name: &Name) -> Result<RollbackStep,
     let tasks = service.map_or_default(|service| views.tasks_of(&service.id));
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
     let reversal = undo.reversal(current.as_deref(), TaskState::have_completed(&states));
+    if let (Reversal::Update(earlier), Some(current)) = (&reversal, &current) {
+        super::protection::check_return(earlier, current)?;
+    }
     let runs_tasks = matches!(&reversal, Reversal::Create(spec) | Reversal::Update(spec) if !spec.mode.is_job());
 
     let (action, notes) = match reversal {

@@ -115,6 +115,10 @@ async fn mistyped_removal_fails_and_repeated_removal_succeeds() {
         cli.succeeds("shoal service create -d --name direct --network host -p published=81,target=81,mode=host far:1")
             .await;
         cli.fails_with("shoal service update -d --publish-rm 81 direct", "on the host network").await;
+        let restrict = "shoal service update -d --network-rm host --publish-rm 81 --publish-add 127.0.0.1:81:81";
+        cli.fails_with(&format!("{restrict} --update-failure-action rollback direct"), "failure action pause").await;
+        cli.succeeds(&format!("{restrict} direct")).await;
+        cli.fails_with("shoal service rollback -d direct", "to the host network").await;
 
         for flags in [
             "--publish-rm 5432",

@@ -7,7 +7,6 @@ use alloc::vec::Vec;
 use super::{Deployed, Replaced, Reversal, Undo};
 use crate::intent::model::object::{DataSpec, ObjectName, Objects};
 use crate::intent::model::service::ServiceSpec;
-use crate::intent::model::service::network::Port;
 use crate::intent::model::service::restrictions::Restrictions;
 
 /// The effect of `stack rollback`.
@@ -40,32 +39,37 @@ impl StackRollback {
 
         // The deployment may have moved a port from one of its services to another.
         let deployed = changes.iter().filter_map(|undo| specs.get(undo.change.service()?));
-        let ports: Vec<Port> = deployed.flat_map(|spec| spec.endpoint.ports.iter().cloned()).collect();
+        let deployed: Vec<&ServiceSpec> = deployed.map(AsRef::as_ref).collect();
 
         let mut restrictions = Vec::new();
         for undo in &mut changes {
             let current = undo.change.service().and_then(|name| specs.get(name));
-            restrictions.extend(keep_restrictions(undo, current.map(AsRef::as_ref), &ports));
+            restrictions.extend(keep_restrictions(undo, current.map(AsRef::as_ref), &deployed));
         }
         Self { changes, restrictions, passwords }
     }
 }
 
 /// Changes a record so that undoing it keeps the restrictions of its service.
-fn keep_restrictions(undo: &mut Undo, current: Option<&ServiceSpec>, ports: &[Port]) -> Option<Restrictions> {
+fn keep_restrictions(
+    undo: &mut Undo,
+    current: Option<&ServiceSpec>,
+    deployed: &[&ServiceSpec],
+) -> Option<Restrictions> {
     match (undo.reversal(current, false), &undo.change, current) {
         // A later change of a restriction is no obstacle if the rollback keeps it.
         (Reversal::Update(_) | Reversal::ChangedSince, Deployed::UpdatedService(before), Some(current)) => {
             let mut spec = before.revert(current);
-            let kept = spec.keep_restrictions(current, ports)?;
+            let kept = spec.keep_restrictions(current, deployed)?;
             undo.change = Deployed::UpdatedService(Replaced::new(spec, Some(current)));
             Some(kept)
         }
         // A pruned service returns as it was, but a port that its successor has limited stays limited.
         (Reversal::Create(mut spec), ..) => {
             let mut unclaimed = spec.clone();
-            unclaimed.endpoint.ports.retain(|own| ports.iter().all(|port| port.outside() != own.outside()));
-            let kept = spec.keep_restrictions(&unclaimed, ports)?;
+            let ports = deployed.iter().flat_map(|spec| &spec.endpoint.ports);
+            unclaimed.endpoint.ports.retain(|own| ports.clone().all(|port| port.outside() != own.outside()));
+            let kept = spec.keep_restrictions(&unclaimed, deployed)?;
             undo.change = Deployed::RemovedService(Replaced::new(spec, None));
             Some(kept)
         }

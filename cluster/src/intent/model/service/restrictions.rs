@@ -47,22 +47,34 @@ pub struct Restrictions {
 impl ServiceSpec {
     /// Turns an earlier spec into the spec that a rollback from `current` restores. Every rollback comes through here.
     ///
-    /// `others` has the ports of the other services that are rolled back together with this service.
-    pub fn keep_restrictions(&mut self, current: &Self, others: &[Port]) -> Option<Restrictions> {
+    /// `others` are the current specs of the services that are rolled back together with this service.
+    pub fn keep_restrictions(&mut self, current: &Self, others: &[&Self]) -> Option<Restrictions> {
         // The ports come first, because a label is only kept while it has something to protect.
         let mut kept = self.keep_ports(current, others);
 
-        for key in [ALLOW_LABEL, BASIC_AUTH_LABEL, TRUSTED_PROXIES_LABEL, PROXY_PROTOCOL_LABEL, DEPLOY_KEYS_LABEL] {
-            if self.admits_more(current, key) {
-                let value = current.labels.get(key).cloned();
-                let wider = match &value {
-                    Some(value) => self.labels.insert(key.into(), value.clone()),
-                    None => self.labels.remove(key),
-                };
-                kept.push(Restriction::Label { key, kept: value, wider });
+        // A port or a route that returns from another service brings its protection along.
+        for other in others.iter().filter(|other| other.name != current.name) {
+            let takes_route = self.shares_route_with(other);
+            if takes_route || self.shares_port_with(other) {
+                kept.extend(self.keep_label(other, ALLOW_LABEL));
+            }
+            if takes_route {
+                kept.extend(self.keep_label(other, BASIC_AUTH_LABEL));
             }
         }
+
+        for key in [ALLOW_LABEL, BASIC_AUTH_LABEL, TRUSTED_PROXIES_LABEL, PROXY_PROTOCOL_LABEL, DEPLOY_KEYS_LABEL] {
+            kept.extend(self.keep_label(current, key));
+        }
         self.restrictions(kept)
+    }
+
+    /// Returns `true` if a return from `current` to this spec would escape an address or an allow list, which cannot
+    /// be kept on the host network.
+    pub fn escapes_restrictions_of(&self, current: &Self) -> bool {
+        let is_restricted = current.labels.contains_key(ALLOW_LABEL)
+            || current.endpoint.ports.iter().any(|port| port.address().is_some());
+        self.task.container.host_network && !current.task.container.host_network && is_restricted
     }
 
     /// Gives each port without an address the address that it has in `current`. Use this for a spec from a client
@@ -82,7 +94,31 @@ impl ServiceSpec {
         self.restrictions(kept)
     }
 
-    fn keep_ports(&mut self, current: &Self, others: &[Port]) -> Vec<Restriction> {
+    fn shares_port_with(&self, other: &Self) -> bool {
+        let theirs = other.endpoint.published();
+        self.endpoint.ports.iter().filter_map(Port::outside).any(|outside| theirs.contains_key(&outside))
+    }
+
+    fn shares_route_with(&self, other: &Self) -> bool {
+        let theirs: Vec<_> = other.https_routes().into_iter().flatten().map(|(route, _)| route).collect();
+        self.https_routes().into_iter().flatten().any(|(route, _)| theirs.contains(&route))
+    }
+
+    /// Gives a label its value in `current`, unless this spec's value is at least as narrow.
+    fn keep_label(&mut self, current: &Self, key: &'static str) -> Option<Restriction> {
+        if !self.admits_more(current, key) {
+            return None;
+        }
+
+        let kept = current.labels.get(key).cloned();
+        let wider = match &kept {
+            Some(value) => self.labels.insert(key.into(), value.clone()),
+            None => self.labels.remove(key),
+        };
+        Some(Restriction::Label { key, kept, wider })
+    }
+
+    fn keep_ports(&mut self, current: &Self, others: &[&Self]) -> Vec<Restriction> {
         // Such tasks open their ports themselves, whatever the spec says.
         if self.task.container.host_network || current.task.container.host_network {
             return Vec::new();
@@ -90,10 +126,20 @@ impl ServiceSpec {
 
         let counterparts = Counterparts::new(self, current, others);
         let routed = routes_without_password(current, self);
+
+        // An update that exchanges all ports, as for an image that listens elsewhere, has closed none on purpose.
+        let is_exchanged = self.endpoint.ports.iter().all(|port| counterparts.of(port).is_none())
+            && self.endpoint.ports.len() <= current.endpoint.ports.len() + routed.len();
+        let narrowest = current.endpoint.ports.iter().find(|port| port.address().is_some());
+
         let mut kept = Vec::new();
         self.endpoint.ports.retain_mut(|port| {
             if let Some(counterpart) = counterparts.of(port) {
                 kept.extend(keep_address(port, counterpart));
+                return true;
+            }
+            if is_exchanged {
+                kept.extend(narrowest.and_then(|narrowest| keep_address(port, narrowest)));
                 return true;
             }
 
@@ -139,9 +185,9 @@ struct Counterparts<'a> {
 }
 
 impl<'a> Counterparts<'a> {
-    fn new(next: &ServiceSpec, current: &'a ServiceSpec, others: &'a [Port]) -> Self {
+    fn new(next: &ServiceSpec, current: &'a ServiceSpec, others: &[&'a ServiceSpec]) -> Self {
         // The service's own ports come last, so that they replace the ports of others.
-        let ports = others.iter().chain(&current.endpoint.ports);
+        let ports = others.iter().flat_map(|other| &other.endpoint.ports).chain(&current.endpoint.ports);
         let by_number = ports.filter_map(|port| Some((port.outside()?, port))).collect();
 
         let staying = next.endpoint.published();

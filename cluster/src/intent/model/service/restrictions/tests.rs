@@ -52,7 +52,10 @@ fn rollback_keeps_the_narrower_port() {
         ["81:80@127.0.0.1", "80:80", "80:80@127.0.0.1"],
         ["", "80:80", ""],
         ["81:80", "80:80 81:80", "81:80"],
-        ["90:90", "80:80", ""],
+        ["90:90", "80:80", "80:80"],
+        ["90:90@127.0.0.1", "80:80", "80:80@127.0.0.1"],
+        ["90:90", "80:80 81:81", ""],
+        ["80:80 90:90", "80:80 81:81", "80:80"],
         ["https=a.test:80", "80:80", "80:80"],
         ["https=a.test:80 https.basic-auth=staff", "80:80", ""],
         ["https=a.test:80", "https=a.test:80 8080:80", "https=a.test:80"],
@@ -78,6 +81,29 @@ fn rollback_keeps_the_narrower_labels() {
 
     let routed = "https=a.test:80 https.proxy-protocol=10.0.0.1";
     check_rollbacks("", &[["https=a.test:80 https.basic-auth=staff allow=10.0.0.1", "", ""], ["", routed, routed]]);
+}
+
+#[test]
+fn port_or_route_of_another_service_keeps_its_protection() {
+    for [other, earlier, expected] in [
+        ["80:81 allow=10.0.0.1", "80:80", "80:80 allow=10.0.0.1"],
+        ["90:90 allow=10.0.0.1", "https=a.test:80", "https=a.test:80"],
+        ["https=a.test:81 https.basic-auth=staff", "https=a.test:80", "https=a.test:80 https.basic-auth=staff"],
+    ] {
+        let other = ServiceSpec { name: Name::new("proxy").unwrap(), ..spec(other) };
+        let mut restored = spec(earlier);
+        restored.keep_restrictions(&spec(""), &[&other]);
+        assert_eq!(restored, spec(expected));
+    }
+}
+
+#[test]
+fn host_network_escapes_addresses_and_allow_lists() {
+    let mut earlier = spec("");
+    earlier.task.container.host_network = true;
+    for (current, escapes) in [("80:80@127.0.0.1", true), ("80:80 allow=10.0.0.1", true), ("80:80", false)] {
+        assert_eq!(earlier.escapes_restrictions_of(&spec(current)), escapes, "{current}");
+    }
 }
 
 #[test]
@@ -129,6 +155,9 @@ fn reached(spec: &ServiceSpec, client: IpAddr, host: IpAddr) -> impl Iterator<It
 proptest! {
     #[test]
     fn rollback_admits_no_new_client(current in any_spec(), earlier in any_spec()) {
+        let is_related = |old: &Port, new: &Port| old.published == new.published || old.target == new.target;
+        let is_exchanged =
+            earlier.endpoint.ports.iter().all(|old| current.endpoint.ports.iter().all(|new| !is_related(old, new)));
         let mut restored = earlier;
         restored.keep_restrictions(&current, &[]);
         prop_assert_eq!(restored.check(), Ok(()));
@@ -139,7 +168,7 @@ proptest! {
         for (client, host) in clients.into_iter().cartesian_product(hosts) {
             for port in reached(&restored, client, host) {
                 let mut before = reached(&current, client, host);
-                prop_assert!(before.any(|old| old.published == port.published || old.target == port.target));
+                prop_assert!(before.any(|old| is_exchanged || is_related(old, port)));
             }
         }
     }
