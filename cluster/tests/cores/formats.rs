@@ -67,7 +67,7 @@ fn access_to_the_host_waits_for_nodes_that_apply_it() {
     }
 
     world.apply(0, Command::HoldFormat(false)).unwrap();
-    world.run_until("the format is raised", |world| in_force(world) == [FORMAT]);
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
     for command in &commands {
         world.apply(0, command()).unwrap();
     }

@@ -177,7 +177,7 @@ impl Job {
         self.node.images_changed.notify_one();
         self.node.events.image("create", &image.config_digest.to_string());
         for reference in &self.request.tags {
-            tag::add(&self.node, image.digest, reference).await?;
+            self.permissions.clone().enforce(tag::add(&self.node, image.digest, reference)).await?;
         }
 
         let is_worker =

@@ -47,7 +47,7 @@ pub(crate) async fn load(
         node.images_changed.notify_one();
 
         let messages = match loaded {
-            Ok(loaded) => match runtime.block_on(record_tags(&node, &loaded)) {
+            Ok(loaded) => match runtime.block_on(permissions.enforce(record_tags(&node, &loaded))) {
                 Ok(()) => loaded_messages(&node, &loaded),
                 Err(error) => vec![ProgressMessage::Failed(error)],
             },

@@ -5,6 +5,7 @@ use axum::response::{IntoResponse, Response};
 use shoal_cluster::intent::model::image_tag::Origin;
 use shoal_engine::images::TagWriter;
 use shoal_images::{Digest, Reference};
+use shoal_operations::access::Permissions;
 
 use super::{ImageAccess, blocking, parse_name, resolve};
 use crate::http::error::{ApiError, abbreviate, with_causes};
@@ -58,7 +59,11 @@ pub(super) async fn add(node: &ImageAccess, digest: Digest, reference: &Referenc
 /// Makes a local image the one that all managers use for a name, whatever its registry has.
 pub(super) async fn record(node: &ImageAccess, reference: &Reference, digest: &Digest) -> Result<(), ApiError> {
     let name = reference.without_digest().unwrap_or_else(|| reference.clone());
-    let recorded = writer(node).record(&name, node.images.index_of(digest), Origin::Cluster).await;
+    // A key for the stack `grafana` may write `grafana/alloy`, which an administrator may expect from its registry. If
+    // both exist, the unknown origin makes a deployment ask which one is meant.
+    let is_namespaced = name.domain() != "docker.io" || !name.path().starts_with("library/");
+    let origin = if is_namespaced && !Permissions::current().is_admin() { Origin::Unknown } else { Origin::Cluster };
+    let recorded = writer(node).record(&name, node.images.index_of(digest), origin).await;
     recorded.map_err(|error| ApiError::internal(&error))
 }
 
