@@ -1,16 +1,19 @@
 //! Tests every route of the router with every role.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, header};
 use axum::response::Response;
 use regex::Regex;
-use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::access::{AccessRole, Grant, Scope};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::runtime::LogDriver;
+use shoal_cluster::plan::placement::{Inputs, ServiceInput};
+use shoal_cluster::{ObjectId, Views};
+use shoal_engine::testing::cluster::node_input;
 use shoal_engine::testing::views;
 use tokio::time::timeout;
 use tower::ServiceExt;
@@ -28,6 +31,10 @@ fn key(role: AccessRole) -> ObjectId {
 
 /// Returns a cluster with a key for each role. No service is in the deploy key's stack, and all have a password.
 fn cluster(until_ms: Option<u64>) -> TestCluster {
+    TestCluster::with(views_with_keys(until_ms))
+}
+
+fn views_with_keys(until_ms: Option<u64>) -> Views {
     let mut grants = Vec::new();
     for role in AccessRole::ALL {
         let name = ObjectName::new(role.word()).unwrap();
@@ -45,7 +52,7 @@ fn cluster(until_ms: Option<u64>) -> TestCluster {
     }
     views.tasks[0].report.error = format!("executable {PASSWORD:?} not found");
     views.tasks[0].report.exit_code = Some(127);
-    TestCluster::with(with_join_token(views))
+    with_join_token(views)
 }
 
 fn request(method: &str, pattern: &str) -> Request<Body> {
@@ -123,12 +130,14 @@ async fn only_administrators_see_passwords_and_tokens() {
 
 #[tokio::test]
 async fn only_administrators_see_the_output_of_a_health_check() {
-    let cluster = cluster(None);
-    let container = format!("/containers/{}/json", cluster.handle.cluster.views().tasks[0].report.id);
+    let mut views = views_with_keys(None);
+    let web = views.services[1].id;
+    views.inputs = Arc::new(Inputs::new(vec![ServiceInput::plain(web, 3)], vec![node_input(1, "node-a")]));
+    let cluster = TestCluster::with(views);
     let keys = AccessRole::ALL.map(|role| (role, Credential::Key(key(role))));
 
     for (role, credential) in keys.into_iter().chain([(AccessRole::Read, Credential::Task)]) {
-        for path in ["/shoal/why?service=web&slot=1", &container] {
+        for path in ["/shoal/why?service=web&slot=1", "/containers/web.1/json"] {
             let response = send(&cluster, credential.clone(), request("GET", path)).await;
             assert_eq!(response.status(), StatusCode::OK, "{credential:?}: {path}");
 
