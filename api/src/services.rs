@@ -12,7 +12,7 @@ pub const LOG_FILTERS_HEADER: &str = "shoal-log-filters";
 /// The header of a request whose image name is looked up at its registry only if no node has the image.
 pub const NO_RESOLVE_IMAGE_HEADER: &str = "shoal-no-resolve-image";
 
-/// The request header of a client that writes the addresses of ports, so that a port without one is meant to be public.
+/// The request header of a client that writes the addresses of ports. Its ports without one are meant to be public.
 pub const PORT_ADDRESSES_HEADER: &str = "shoal-port-addresses";
 
 /// The maximum number of lines before and after a match in a log.
