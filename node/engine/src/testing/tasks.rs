@@ -53,8 +53,18 @@ impl Tasks for Scripted {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn storage(&self, _: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
-        Box::pin(async { Err(TaskError::Busy) })
+    /// Has none of the volumes that a request names, and refuses all other requests.
+    fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        if !matches!(request, StorageRequest::Inventory(request) if !request.names.is_empty()) {
+            return Box::pin(async { Err(TaskError::Busy) });
+        }
+
+        let (sender, output) = mpsc::channel(2);
+        Box::pin(async move {
+            let _ = sender.send(SessionOutput::Stdout("{}".into())).await;
+            let _ = sender.send(SessionOutput::Exit(0)).await;
+            Ok(Session { pid: 0, input: mpsc::channel(1).0, output })
+        })
     }
 
     fn files(&self, _: TaskId, _: files::FileRequest) -> BoxFuture<'static, Result<Session, TaskError>> {

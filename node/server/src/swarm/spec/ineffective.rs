@@ -91,7 +91,8 @@ mod tests {
     fn service(labels: Value, container: Value, preference: &str) -> Value {
         let mut container = container;
         container["Image"] = json!("web:1");
-        let placement = json!({"Preferences": [{"Spread": {"SpreadDescriptor": preference}}]});
+        let preferences = [preference, "node.labels.rack"].map(|text| json!({"Spread": {"SpreadDescriptor": text}}));
+        let placement = json!({"Preferences": preferences});
         json!({"Name": "web", "Labels": labels, "TaskTemplate": {"ContainerSpec": container, "Placement": placement}})
     }
 
