@@ -133,7 +133,7 @@ fn changes_are_listed_and_exported(engines: &mut Engines) -> Result<()> {
 
 fn tasks_on_other_nodes_are_reached(engines: &mut Engines) -> Result<()> {
     let create = "docker service create -d --name copied --constraint node.role==worker --restart-condition none \
-        --label shoal.userns=private --mount dst=/data box:1";
+        --mount dst=/data box:1";
     engines.sh(MANAGER, create)?;
     engines.soon(MANAGER, "docker service ps copied --format '{{.CurrentState}}' | cut -c1-7", "Running")?;
     let task = engines.sh(WORKER, "docker ps -q --filter name=copied")?;
