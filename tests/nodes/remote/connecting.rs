@@ -83,7 +83,7 @@ pub(crate) fn contexts_have_the_lowest_priority(machines: &mut Machines) -> Resu
     machines.prints(&format!("SHOAL_HOST=one SHOAL_CONTEXT=pair shoal {OWN_NAME}"), "node=one")?;
     machines.prints(&format!("SHOAL_HOST=one shoal -c pair {OWN_NAME}"), "node=two")?;
     machines.fails("SHOAL_SOCKET=/run/none shoal node ls", "at /run/none")?;
-    machines.fails("shoal -H one node ls --socket /run/none", "-H and --context are ignored")?;
+    machines.fails("shoal -H one node ls --socket /run/none", "-H and --context conflict with --socket")?;
     machines.fails("shoal -c default node ls", "at /run/shoal/shoal.sock")?;
 
     for (line, reason) in [

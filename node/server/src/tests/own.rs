@@ -189,7 +189,8 @@ async fn volume_place_assigns_the_node() {
         cli.succeeds("shoal volume place data node-b").await;
         cli.fails_with("shoal volume inspect data", "lives on node node-b").await;
         cli.fails_with("shoal volume create data", "shoal volume move data NODE").await;
-        cli.fails_with("shoal volume place data node-a", "shoal volume move data node-a").await;
+        cli.succeeds("shoal volume place --force data node-c").await;
+        cli.fails_with("shoal volume place data node-a", "The data is on node-c, which is not up").await;
         cli.succeeds("shoal volume place --force data node-a").await;
         cli.succeeds("shoal volume create data").await;
         cli.fails_with("shoal volume place data nowhere", "node nowhere not found").await;

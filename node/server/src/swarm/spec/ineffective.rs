@@ -87,12 +87,12 @@ mod tests {
 
     use super::*;
     use crate::swarm::spec::tests::accepted;
+    use crate::swarm::spec::{KnownObjects, accept};
 
     fn service(labels: Value, container: Value, preference: &str) -> Value {
         let mut container = container;
         container["Image"] = json!("web:1");
-        let preferences = [preference, "node.labels.rack"].map(|text| json!({"Spread": {"SpreadDescriptor": text}}));
-        let placement = json!({"Preferences": preferences});
+        let placement = json!({"Preferences": [{"Spread": {"SpreadDescriptor": preference}}]});
         json!({"Name": "web", "Labels": labels, "TaskTemplate": {"ContainerSpec": container, "Placement": placement}})
     }
 
@@ -110,8 +110,8 @@ mod tests {
             (service(allow.clone(), json!({}), zone), "without a published port"),
             (service(json!({}), json!({}), "zone"), "spread=zone has no effect"),
         ] {
-            let given = serde_json::from_value(spec.clone()).unwrap();
-            let spec = accepted(spec).unwrap();
+            let given: DockerSpec = serde_json::from_value(spec).unwrap();
+            let spec = accept(&KnownObjects::default(), given.clone()).unwrap();
             for previous in [None, Some(&plain)] {
                 let error = check_effects(&given, &spec, previous).unwrap_err().to_string();
                 assert!(error.contains(expected), "{error}");
