@@ -23,7 +23,7 @@ pub(super) struct Variables {
 }
 
 impl Variables {
-    /// Reads the files of `--env-file`, or else those of `COMPOSE_ENV_FILES`, or else the `.env` in each of `folders`.
+    /// Reads the first source that is set: `--env-file`, `COMPOSE_ENV_FILES`, or the `.env` in each of `folders`.
     pub(super) fn load(named: &[PathBuf], folders: &[&Path], environment: Box<Environment>) -> anyhow::Result<Self> {
         let mut named = named.to_vec();
         if named.is_empty()

@@ -1,4 +1,4 @@
-//! Sends real packets between three network namespaces: a host, a container and a neighbour. None has a way out.
+//! Sends real packets between three isolated network namespaces: a host, a container and a neighbour.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

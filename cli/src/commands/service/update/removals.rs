@@ -88,7 +88,7 @@ fn other_label_option(option: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns `true` if an option removes by name what its `--…-add` option sets as `NAME=VALUE`.
+/// Returns `true` if an option takes only a name, while its `--…-add` option takes `NAME=VALUE`.
 fn takes_key(option: &str) -> bool {
     ["env-rm", "label-rm", "container-label-rm", "sysctl-rm", "ulimit-rm", "generic-resource-rm"].contains(&option)
 }
