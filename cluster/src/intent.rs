@@ -36,6 +36,7 @@ use self::digest::VersionSum;
 use self::key::Key;
 use self::model::node::NodeIntent;
 use self::model::service::Service;
+use self::model::stored::StoredService;
 use self::served::Served;
 use self::tombstone::Tombstones;
 use self::trust::role_log::{RoleLog, Signatory};
@@ -274,7 +275,7 @@ impl Intent {
     }
 
     pub fn write_service(&mut self, wall_ms: u64, service: &Service) -> Entry {
-        self.write(wall_ms, Key::service(&service.spec.name), Some(extension::encode(service)))
+        self.write(wall_ms, Key::service(&service.spec.name), Some(extension::encode(&StoredService::from(service))))
     }
 
     /// Removes a service by writing a tombstone.

@@ -70,7 +70,7 @@ impl StateRef<'_> {
     pub(crate) fn placement_with(&self, service: &Service) -> placement::Placement {
         let affinities = Affinities::with_plugins(self.intent, Plugins::new(self.membership, self.reports));
         let exclusive = self.plan.exclusive(&service.id).cloned().unwrap_or_default();
-        let input = inputs::service_input(service, &service.spec, self.intent, &affinities, exclusive);
+        let input = inputs::service_input(service, self.intent, &affinities, exclusive);
 
         let mut inputs = Inputs::clone(self.plan.inputs());
         // A service that begins to reserve generic resources competes for them on the nodes where its tasks run.

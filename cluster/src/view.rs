@@ -10,7 +10,6 @@ mod running;
 mod services;
 mod tasks;
 
-use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -38,7 +37,7 @@ use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
-use crate::intent::model::service::{Service, ServiceSpec, TaskSpec};
+use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::table::Table;
 use crate::intent::model::update::{Authority, Verdict};
 use crate::intent::model::verbatim::Settings;
@@ -327,16 +326,6 @@ impl Views {
     /// Returns the verdict on a service's rollout, or `Completed` if the service has never had one.
     pub fn verdict(&self, service: &ServiceId) -> Verdict {
         self.rollouts.get(service).map_or(Verdict::Completed, |rollout| rollout.verdict)
-    }
-
-    /// Returns the revision and the task spec that the slots of a service should run.
-    pub fn effective<'a>(&self, service: &'a Service) -> (u64, &'a TaskSpec) {
-        service.effective(self.verdict(&service.id))
-    }
-
-    /// Returns the spec that applies to a service. See [`Service::in_force`].
-    pub fn in_force<'a>(&self, service: &'a Service) -> Cow<'a, ServiceSpec> {
-        service.in_force(self.verdict(&service.id).is_back())
     }
 
     /// Returns the specs from which a service may still start tasks. See [`Service::in_use`].

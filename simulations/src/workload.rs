@@ -149,8 +149,9 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
             (Command::CreateService(spec), Some(write))
         }
         Some(service) if roll % 100 < 15 => (Command::RemoveService(service.id), None),
-        Some(service) if roll % 100 < UPDATES && !service.history.is_empty() => {
-            let Service { id, index: version, history, .. } = service;
+        Some(service) if roll % 100 < UPDATES && !service.earlier_versions().is_empty() => {
+            let Service { id, index: version, .. } = service;
+            let history = service.earlier_versions();
             let kept = &history[(roll >> 8) as usize % history.len()];
             let written = kept.spec.labels.get(WRITE_LABEL).and_then(|label| label.parse().ok());
             (Command::RollbackService { id, version, to: Some(kept.version) }, written)
@@ -337,5 +338,6 @@ pub(crate) fn held(core: &Cluster, key: &Key) -> Wanted {
 
 /// An automatic rollback restores an earlier label, but the stored write stays.
 fn at_write(service: &Service) -> Option<u64> {
-    service.requested().labels.get(WRITE_LABEL)?.parse().ok()
+    let (_, written) = service.versions().next()?;
+    written.labels.get(WRITE_LABEL)?.parse().ok()
 }

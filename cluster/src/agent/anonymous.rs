@@ -56,7 +56,7 @@ impl Agent {
                 continue;
             };
 
-            if claims.uses_anonymous(service, cluster.intent.effective(service).1, slot, name) {
+            if claims.uses_anonymous(service, &service.spec.task, slot, name) {
                 by_slot.entry((service.id, slot)).or_insert((service, Vec::new())).1.push(name.clone());
             } else if self.mounts_anonymous(cluster, service, slot, name) {
                 // The successor may be waiting for this task to exit, so that its named volume can inherit the files.
@@ -106,7 +106,7 @@ impl Agent {
             return false;
         }
 
-        let (_, task) = cluster.intent.effective(service);
+        let task = &service.spec.task;
         if let Some((_, node)) = cluster.intent.claims().of_slot(service, task, slot.1).first() {
             return *node == self.own;
         }

@@ -13,7 +13,7 @@ use crate::reports::task::{TaskReport, TaskState};
 
 /// Returns `true` if the spec in force rules out a node. Unlike the plan, this ignores where the volumes are.
 fn is_excluded(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> bool {
-    cluster.plan.node_input(node).is_some_and(|input| !input.suits(&cluster.intent.in_force(service)))
+    cluster.plan.node_input(node).is_some_and(|input| !input.suits(&service.spec))
 }
 
 /// Returns `true` if a node may keep a task by the rules of the task's own revision.

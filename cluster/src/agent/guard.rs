@@ -176,7 +176,7 @@ impl Agent {
 
     /// Returns `true` if the slot needs data on this node, which the others give up only with `--force`.
     pub(super) fn has_own_volume(&self, cluster: StateRef<'_>, service: &Service, slot: u32) -> bool {
-        let (_, task) = cluster.intent.effective(service);
+        let task = &service.spec.task;
         cluster.intent.claims().of_slot(service, task, slot).iter().any(|(_, holder)| *holder == self.own)
     }
 

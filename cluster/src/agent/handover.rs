@@ -117,6 +117,7 @@ impl Agent {
         // The slot can return to this task if a start-first update fails on the other node.
         let goal = goals.of(service);
         let is_fallback = matches!(goal.stage, Stage::Forward(_))
+            && service.failed_update().is_none()
             && goal.config.order == UpdateOrder::StartFirst
             && task.report.revision != goal.target.revision
             && !self.must_go_without_successor(task, cluster)

@@ -56,7 +56,7 @@ impl Agent {
 
         // Homes are chosen only for the target. A slot that has been kept off the previous revision's path waits for
         // the update to reach it.
-        if aim.revision == cluster.intent.effective(service).0 || !service.spec.stays_with_data() {
+        if aim.revision == service.revision || !service.spec.stays_with_data() {
             return None;
         }
         let claims = cluster.intent.claims();

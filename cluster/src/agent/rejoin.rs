@@ -34,7 +34,7 @@ impl Agent {
             }
 
             // A job, or a task that must not be restarted, may not be safe to run again.
-            let (_, task) = cluster.intent.effective(service);
+            let task = &service.spec.task;
             if service.spec.mode.is_job() || task.restart.condition == RestartCondition::None {
                 restart.skip_delay();
             } else {

@@ -80,7 +80,7 @@ impl<'a> Goals<'a> {
                     || self.is_stranded(service, slot, base);
                 if is_updated { goal.target } else { base }
             }
-            (Stage::Settled | Stage::Forward(_) | Stage::Rollback(_) | Stage::Frozen, _) => goal.target,
+            (Stage::Settled | Stage::Forward(_) | Stage::Frozen, _) => goal.target,
         }
     }
 

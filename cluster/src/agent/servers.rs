@@ -102,7 +102,7 @@ impl Agent {
         }
 
         let mut signs = task.signs;
-        let spec = cluster.intent.in_force(service);
+        let spec = &service.spec;
         signs.has_clients =
             !service.https_ms.is_empty() || spec.endpoint.ports.iter().any(|port| port.outside().is_some());
 

@@ -254,7 +254,7 @@ fn may_start_ticks(ctx: &Context, job: &Service) -> bool {
         _ if job.spec.runs_on_both_sides() || mutation::on(Mutation::MinorityTakesAll) => true,
         Standing::Minority => {
             // The plan ties a job to its volumes only during a run. A global job has its volumes on every node.
-            let (_, task) = ctx.intent.effective(job);
+            let task = &job.spec.task;
             let claims = ctx.intent.claims();
             let homes = claims.unnamed_of_slot(job, task, 0).into_iter().map(|(_, node)| node);
             let mut holders = task.container.volumes().filter_map(|name| claims.node_of(name)).chain(homes);

@@ -22,6 +22,7 @@ use super::model::monitoring::Receiver;
 use super::model::node::NodeIntent;
 use super::model::object::{Data, Network};
 use super::model::service::Service;
+use super::model::stored::StoredService;
 use super::model::verbatim::Settings;
 use super::model::volume;
 use super::trust::keyring::{Content, values};
@@ -90,7 +91,7 @@ impl ConflictingWrite {
     pub fn written(&self, key: &Key) -> Written {
         let Some(value) = &self.value else { return Written::Nothing };
         let written = match key.kind() {
-            Some(Kind::Service) => read(value).map(|service| Written::Service(Box::new(service))),
+            Some(Kind::Service) => read(value).map(|StoredService { service }| Written::Service(Box::new(service))),
             Some(Kind::Node) => read(value).map(Written::Node),
             Some(Kind::Volume) => read(value).map(|claim: volume::Claim| Written::Volume(claim.node)),
             Some(Kind::Network) => read(value).map(Written::Network),

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::key::{Key, Kind};
 use super::model::service::Service;
+use super::model::stored::StoredService;
 use crate::crdt::Version;
 use crate::wire::extension;
 
@@ -23,6 +24,6 @@ impl Entry {
     /// Decodes the value as a service. Returns `None` for other kinds, tombstones and undecodable values.
     pub fn service(&self) -> Option<Service> {
         let value = self.version.value.as_ref().filter(|_| self.key.kind == Kind::Service.number())?;
-        extension::decode(value).ok().map(|(service, _)| service)
+        extension::decode(value).ok().map(|(StoredService { service }, _)| service)
     }
 }

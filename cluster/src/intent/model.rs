@@ -24,6 +24,7 @@ pub mod runs;
 pub mod schedule;
 pub mod service;
 pub mod share;
+pub mod stored;
 pub mod switch;
 pub mod table;
 pub mod update;

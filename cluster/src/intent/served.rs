@@ -25,6 +25,7 @@ use super::model::runs::Runs;
 use super::model::service::Service;
 use super::model::service::container::VolumeName;
 use super::model::service::merge::Branch;
+use super::model::stored::StoredService;
 use super::model::table::Table;
 use super::model::update::{Ruling, Verdict};
 use super::model::verbatim::Settings;
@@ -71,8 +72,6 @@ pub(super) struct Served {
     runs: BTreeMap<ServiceId, Runs>,
     /// The services whose rollout is still in progress.
     rolling: BTreeSet<ServiceId>,
-    /// The services whose rollout was rolled back automatically.
-    back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
     pub(super) image_tags: ImageTags,
     pub(super) backups: Backups,
@@ -133,11 +132,6 @@ impl Served {
         let found = self.rulings.values().map(|(ruling, _)| ruling).filter(move |ruling| selects(ruling));
         let found = found.filter_map(|ruling| Some((self.service(&ruling.service)?, ruling)));
         found.filter(|(service, ruling)| service.rollout.is_some_and(|rollout| rollout.id == ruling.rollout))
-    }
-
-    /// Returns `true` if a verdict rolled the service back.
-    pub(super) fn is_back(&self, service: &ServiceId) -> bool {
-        self.back.contains(service)
     }
 
     pub(super) fn volumes(&self) -> &BTreeMap<VolumeName, NodeId> {
@@ -257,7 +251,7 @@ impl Served {
         needs
     }
 
-    /// Records whether a service's rollout is in progress and whether it was rolled back.
+    /// Records whether a service's rollout is in progress.
     fn refresh_rolling(&mut self, id: &ServiceId) {
         let rollout =
             self.service(id).filter(|service| !service.spec.mode.is_job()).and_then(|service| service.rollout);
@@ -267,12 +261,6 @@ impl Served {
             self.rolling.insert(*id);
         } else {
             self.rolling.remove(id);
-        }
-
-        if verdict.is_some_and(Verdict::is_back) {
-            self.back.insert(*id);
-        } else {
-            self.back.remove(id);
         }
     }
 
@@ -375,7 +363,7 @@ impl Served {
     pub(super) fn affected_by_verdict(&self, key: &Key) -> Option<Key> {
         let service = self.service(&key.verdict_of()?.0)?;
         let name = &service.spec.name;
-        let is_or_was_back = service.failed_labels.is_some() || self.is_back(&service.id);
+        let is_or_was_back = service.failed_update().is_some() || self.verdict(service).is_back();
         (is_or_was_back || self.merged.contains_key(name.folded())).then(|| Key::service(name))
     }
 
@@ -488,8 +476,10 @@ pub(super) fn node_of(key: &Key, version: &Version) -> Option<(NodeIntent, Optio
 /// Decodes a service as far as this release understands it, along with the newer format that it needs, if any. Returns
 /// `None` if the value cannot be decoded or this release considers it invalid.
 fn service_of(value: &[u8]) -> Option<(Service, Option<u16>)> {
-    let (service, needs) = extension::decode::<Service>(value).ok()?;
-    let is_valid = service.spec.check().is_ok() && service.history.iter().all(|kept| kept.spec.check().is_ok());
+    let (StoredService { service }, needs) = extension::decode(value).ok()?;
+    let is_valid = service.spec.check().is_ok() && service.history.iter().all(|kept| kept.spec.check().is_ok())
+        // Only a verdict rolls a service back.
+        && service.failed_update().is_none();
     is_valid.then_some((service, needs))
 }
 

@@ -31,7 +31,7 @@ pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<Service
 
     let inputs = services.into_iter().map(|service| {
         let exclusive = shared_ports.remove(&service.id).unwrap_or_default();
-        service_input(service, &intent.in_force(service), intent, &affinities, exclusive)
+        service_input(service, intent, &affinities, exclusive)
     });
     Arc::new(inputs.collect())
 }
@@ -167,11 +167,11 @@ pub(super) fn pinned(
 
 pub(super) fn service_input(
     service: &Service,
-    spec: &ServiceSpec,
     intent: &Intent,
     affinities: &Affinities,
     mut exclusive: Exclusive,
 ) -> ServiceInput {
+    let spec = &service.spec;
     let placement = &spec.placement;
 
     exclusive.resources.clone_from(&spec.task.container.generic_resources);

@@ -188,9 +188,8 @@ fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<Strin
     };
     // The tasks that an update has not reached yet need the networks of the base.
     let attached = intent.services().filter_map(|service| {
-        let in_force = intent.in_force(service);
-        let specs = core::iter::once(&*in_force).chain(intent.in_use(service).skip(1));
-        let specs: Vec<&ServiceSpec> = specs.filter(|spec| !spec.task.container.host_network).collect();
+        let specs: Vec<&ServiceSpec> =
+            intent.in_use(service).filter(|spec| !spec.task.container.host_network).collect();
         if !specs.is_empty() && specs.iter().all(|spec| spec.networks.is_empty()) {
             return None;
         }

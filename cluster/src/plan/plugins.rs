@@ -72,7 +72,7 @@ impl<'a> Plugins<'a> {
     pub(super) fn missing(&self, intent: &Intent, nodes: &[Arc<NodeInput>]) -> BTreeMap<ServiceId, BTreeSet<NodeId>> {
         let mut missing = BTreeMap::new();
         for service in intent.services().filter(|service| has_driver(service)) {
-            let (_, task) = intent.effective(service);
+            let task = &service.spec.task;
             let lacks_plugin = |node: &NodeId| {
                 task.container.volume_drivers.values().any(|driver| !self.answers(node, driver.plugin()))
             };

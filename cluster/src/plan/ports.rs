@@ -70,9 +70,8 @@ pub enum PortError {
 pub fn ports(intent: &Intent) -> Ports {
     let mut ranked: BTreeMap<Outside, Vec<(bool, Claim)>> = BTreeMap::new();
     for service in intent.services_with(Feature::Ports) {
-        let spec = intent.in_force(service);
-        let written = (spec.endpoint != service.spec.endpoint).then(|| service.spec.endpoint.published());
-        for port in &spec.endpoint.ports {
+        let written = service.failed_update().map(|failed| failed.spec.endpoint.published());
+        for port in &service.spec.endpoint.ports {
             let Some(outside) = port.outside() else { continue };
             let is_restored = written.as_ref().is_some_and(|written| !written.contains_key(&outside));
             let since_ms = service.published_ms(outside);
@@ -104,7 +103,7 @@ pub fn holders(claims: &[Claim]) -> impl Iterator<Item = &Claim> + Clone {
 pub(super) fn shared(intent: &Intent) -> BTreeMap<ServiceId, Exclusive> {
     let mut shared: BTreeMap<ServiceId, Exclusive> = BTreeMap::new();
     let with_ports = intent.services_with(Feature::Ports);
-    if with_ports.filter(|service| intent.in_force(service).endpoint.is_on_hosts()).count() < 2 {
+    if with_ports.filter(|service| service.spec.endpoint.is_on_hosts()).count() < 2 {
         return shared;
     }
 

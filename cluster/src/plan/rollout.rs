@@ -43,10 +43,8 @@ pub enum Stage {
     /// No rollout is in progress. Outdated tasks, for example on a node that was down, are still replaced according to
     /// the update settings.
     Settled,
-    /// Slots are being updated to the requested revision.
+    /// Slots are moving to the target, in an update or in a rollback.
     Forward(RolloutDirection),
-    /// Slots are being rolled back to the base revision.
-    Rollback(RolloutDirection),
     /// The rollout is paused because too many slots have failed.
     Frozen,
 }
@@ -84,23 +82,21 @@ impl<'a> Goal<'a> {
         let config = if backward || verdict.is_back() { &service.spec.rollback } else { &service.spec.update };
         let Some(rollout) = service.rollout else { return Self { target, base: None, config, stage: Stage::Settled } };
 
-        let back = base.unwrap_or(target);
-        match verdict {
-            Verdict::Progressing => Self { target, base, config, stage: Stage::Forward(rollout.id.forward()) },
-            Verdict::Completed => Self { target, base: None, config, stage: Stage::Settled },
-            Verdict::Paused => Self { target, base, config, stage: Stage::Frozen },
-            Verdict::RolledBack => {
-                Self { target: back, base: None, config, stage: Stage::Rollback(rollout.id.rollback()) }
-            }
-            Verdict::RollbackCompleted => Self { target: back, base: None, config, stage: Stage::Settled },
-            Verdict::RollbackPaused => Self { target: back, base: None, config, stage: Stage::Frozen },
+        // Reports name the direction, so that a slot's original task does not count as its rolled-back task.
+        let direction = if verdict.is_back() { rollout.id.rollback() } else { rollout.id.forward() };
+        if verdict.is_open() {
+            Self { target, base, config, stage: Stage::Forward(direction) }
+        } else if verdict.is_paused() {
+            Self { target, base, config, stage: Stage::Frozen }
+        } else {
+            Self { target, base: None, config, stage: Stage::Settled }
         }
     }
 
     /// Returns the direction of the rollout, or `None` if no slots are being updated.
     pub fn direction(&self) -> Option<RolloutDirection> {
         match self.stage {
-            Stage::Forward(direction) | Stage::Rollback(direction) => Some(direction),
+            Stage::Forward(direction) => Some(direction),
             Stage::Settled | Stage::Frozen => None,
         }
     }
@@ -330,8 +326,8 @@ fn paced_watermark(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) ->
     }
 
     let ignored = match goal.stage {
+        Stage::Forward(_) if service.failed_update().is_some() => mutation::on(Mutation::RollbackParallelismIgnored),
         Stage::Forward(_) => mutation::on(Mutation::ParallelismIgnored),
-        Stage::Rollback(_) => mutation::on(Mutation::RollbackParallelismIgnored),
         Stage::Settled | Stage::Frozen => false,
     };
     let Some(last) = (goal.config.parallelism as usize).checked_sub(1).filter(|_| !ignored) else {

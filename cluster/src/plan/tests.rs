@@ -82,7 +82,6 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         reserved_before: None,
         kept_secrets: Default::default(),
         keeps_restrictions: false,
-        failed_labels: None,
         changes: Default::default(),
         spec,
     }

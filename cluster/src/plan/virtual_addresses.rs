@@ -12,6 +12,32 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::Service;
 use crate::intent::model::service::network::EndpointMode;
 
+/// A service's claim on its virtual addresses. If two services claim one IPv4 address, the least claim wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Claim {
+    /// Whether only an automatic rollback has brought the claim back. Another service may use the address by now.
+    is_restored: bool,
+    created_ms: u64,
+    service: ServiceId,
+    /// `false` if an automatic rollback has returned the service to `dnsrr`.
+    is_used: bool,
+}
+
+impl Claim {
+    /// Returns all that a service contributes to [`virtual_addresses`].
+    ///
+    /// An automatic rollback never moves an address from one service to another, so the claim of a failed update lasts
+    /// until the next write. Nodes of release 0.5.0, which go by the failed update, thus never see another owner.
+    pub fn of(service: &Service) -> Option<Self> {
+        let is_used = service.spec.endpoint.mode == EndpointMode::Vip;
+        let is_written =
+            service.failed_update().map_or(is_used, |failed| failed.spec.endpoint.mode == EndpointMode::Vip);
+
+        let claim = Self { is_restored: !is_written, created_ms: service.created_ms, service: service.id, is_used };
+        (is_used || is_written).then_some(claim)
+    }
+}
+
 /// Returns the virtual addresses of all services with endpoint mode `vip`. `own` may be the block of any node, because
 /// only the cluster's IPv6 prefix is taken from it.
 pub fn virtual_addresses<'a>(
@@ -22,22 +48,20 @@ pub fn virtual_addresses<'a>(
 ) -> BTreeMap<ServiceId, Addresses> {
     let network = |address: Ipv4Addr| u32::from(address) >> (32 - BLOCK_PREFIX_V4);
     let node_networks: BTreeSet<u32> = blocks.values().filter_map(|block| block.v4).map(network).collect();
-    let vip_services = services.filter(|service| service.spec.endpoint.mode == EndpointMode::Vip);
 
-    let mut owners: BTreeMap<Ipv4Addr, (u64, ServiceId)> = BTreeMap::new();
-    for service in vip_services.clone() {
-        let age = (service.created_ms, service.id);
-        let owner = owners.entry(v4(&service.id, pool)).or_insert(age);
-        *owner = age.min(*owner);
+    let mut owners: BTreeMap<Ipv4Addr, Claim> = BTreeMap::new();
+    for claim in services.clone().filter_map(Claim::of) {
+        let owner = owners.entry(v4(&claim.service, pool)).or_insert(claim);
+        *owner = claim.min(*owner);
     }
 
     let addresses = |service: &Service| {
         let v4 = v4(&service.id, pool);
-        let is_owner = owners.get(&v4).is_some_and(|(_, owner)| *owner == service.id);
+        let is_owner = owners.get(&v4).is_some_and(|owner| owner.service == service.id);
         let has_v4 = is_owner && !node_networks.contains(&network(v4));
         (service.id, Addresses { v4: has_v4.then_some(v4), v6: v6(&service.id, own) })
     };
-    vip_services.map(addresses).collect()
+    services.filter(|service| service.spec.endpoint.mode == EndpointMode::Vip).map(addresses).collect()
 }
 
 /// Returns the entry of one service in [`virtual_addresses`], without computing the other entries.
@@ -76,9 +100,36 @@ fn v6(service: &ServiceId, own: &Block) -> Ipv6Addr {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::intent::model::history::Ended;
 
     fn service(id: [u8; 16], created_ms: u64) -> Service {
         Service { id: ServiceId(id), created_ms, ..crate::plan::tests::service(1, "web", 1, 1) }
+    }
+
+    /// Returns a service whose update from one endpoint mode to the other was rolled back.
+    fn rolled_back(mut service: Service, restored: EndpointMode, failed: EndpointMode) -> Service {
+        service.spec.endpoint.mode = failed;
+        service.history = service.history_with(Ended::RolledBack, &service.spec);
+        service.spec.endpoint.mode = restored;
+        service
+    }
+
+    #[test]
+    fn rollback_moves_no_address_to_another_service() {
+        let older = service([7; 16], 10);
+        let newer = service([[7; 8], [8; 8]].concat().try_into().unwrap(), 20);
+        let own = Block::derive(&[1; 32], &NodeId([1; 32]), Some(3));
+        let has_v4 = |services: &[Service]| {
+            let found = virtual_addresses(services.iter(), &BTreeMap::new(), &own, Pool::default());
+            Vec::from_iter(services.iter().map(|service| Some(found.get(&service.id)?.v4.is_some())))
+        };
+
+        let restored = rolled_back(older.clone(), EndpointMode::Vip, EndpointMode::DnsRr);
+        assert_eq!(has_v4(core::slice::from_ref(&restored)), [Some(true)]);
+        assert_eq!(has_v4(&[restored, newer.clone()]), [Some(false), Some(true)]);
+
+        let withdrawn = rolled_back(older, EndpointMode::DnsRr, EndpointMode::Vip);
+        assert_eq!(has_v4(&[withdrawn, newer]), [None, Some(false)]);
     }
 
     #[test]

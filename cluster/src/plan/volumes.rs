@@ -20,7 +20,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::constraint::Constraint;
 use crate::intent::model::home::HomeKind;
 use crate::intent::model::service::container::{ContainerOptions, VolumeName};
-use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
+use crate::intent::model::service::{Mode, Service, ServiceSpec, anonymous};
 use crate::intent::{Feature, Intent};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
@@ -122,7 +122,6 @@ impl Affinities {
 /// A service that volumes or homes can tie to a node.
 struct Mounter<'a> {
     service: &'a Service,
-    task: &'a TaskSpec,
     /// The container with only the named volumes that can tie it to a node.
     container: Cow<'a, ContainerOptions>,
     /// Whether the service's name is in the claim of an anonymous volume or of a home.
@@ -139,7 +138,11 @@ impl Mounter<'_> {
         let mut names: Vec<VolumeName> = self.container.slot_volumes(slot).collect();
         if self.has_unnamed {
             names.extend(
-                intent.claims().unnamed_of_slot(self.service, self.task, slot).into_iter().map(|(name, _)| name),
+                intent
+                    .claims()
+                    .unnamed_of_slot(self.service, &self.service.spec.task, slot)
+                    .into_iter()
+                    .map(|(name, _)| name),
             );
         }
         names
@@ -167,11 +170,9 @@ fn mounters<'a>(
     for (name, service) in by_name {
         // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
         if !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() {
-            let (_, task) = intent.effective(service);
             mounters.push(Mounter {
                 service,
-                task,
-                container: tied(&task.container),
+                container: tied(&service.spec.task.container),
                 has_unnamed: owners.contains(name),
             });
         }

@@ -33,9 +33,8 @@ impl Views {
         let tasks = self.tasks_of(&service.id).iter().map(|task| &task.report);
         let mut running = tasks.filter(|task| task.state == TaskState::Running);
 
-        let is_replaced = !verdict.is_back()
-            && running.clone().all(|task| task.revision == service.revision)
-            && running.any(|task| task.proven.is_some());
+        let is_replaced =
+            running.clone().all(|task| task.revision == service.revision) && running.any(|task| task.proven.is_some());
         if is_replaced { service.spec.clone() } else { service.last_working(verdict).into_owned() }
     }
 }

@@ -119,9 +119,8 @@ fn attempts(cluster: StateRef<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
     let mut attempts = BTreeMap::new();
     for &(id, slot, revision) in keys {
         let Some(service) = cluster.intent.service(&id).filter(|service| service.spec.has_slot(slot)) else { continue };
-        let (effective_revision, _) = cluster.intent.effective(service);
 
-        if effective_revision == revision
+        if service.revision == revision
             && let Some(known) = plan::attempts::known(cluster.reports, service, slot, revision)
         {
             attempts.insert((id, slot), known.clone());

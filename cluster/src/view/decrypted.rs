@@ -8,6 +8,7 @@ use crate::id::ObjectId;
 use crate::intent::Intent;
 use crate::intent::conflict::{Conflict, Written};
 use crate::intent::model::deployment::Undo;
+use crate::intent::model::stored::StoredService;
 use crate::intent::model::table::Table;
 use crate::wire::extension;
 
@@ -52,7 +53,7 @@ pub(super) fn conflicts(intent: &Intent, mut conflicts: Vec<Conflict>) -> Vec<Co
             if let Written::Service(stored) = version.written(key)
                 && let Some(service) = decryptor.service(&stored)
             {
-                version.value = Some(extension::encode(&service));
+                version.value = Some(extension::encode(&StoredService::from(&service)));
             }
         }
     }

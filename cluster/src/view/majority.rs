@@ -49,7 +49,7 @@ impl Views {
         let locations: Assignments = staying.chain(assignments.iter()).collect();
 
         for service in self.services.iter() {
-            let (_, task) = self.effective(service);
+            let task = &service.spec.task;
             let Some(needs) = service.spec.needs(task, self.claims()) else { continue };
 
             for (slot, node) in locations.slots(&service.id) {

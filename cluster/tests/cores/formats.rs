@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::support::{World, meta, node_id, replaced_at_restart, spec};
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::stored::StoredService;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::wire::extension::{FORMAT, FORMAT_OLDEST};
@@ -75,7 +76,7 @@ fn access_to_the_host_waits_for_nodes_that_apply_it() {
 
 /// Encodes a service as a later release would, with a field that this release does not know.
 fn encode_with_unknown_field(service: &Service) -> Vec<u8> {
-    [wire::encode(service), wire::encode(&(FORMAT + 3, vec![(900_u16, vec![1_u8])]))].concat()
+    [wire::encode(&StoredService::from(service)), wire::encode(&(FORMAT + 3, vec![(900_u16, vec![1_u8])]))].concat()
 }
 
 #[test]

@@ -41,6 +41,7 @@ use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
 use shoal_cluster::intent::model::service::volume_template::{Part as NamePart, VolumeTemplate};
 use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::stored::StoredService;
 use shoal_cluster::intent::model::update::{
     Authority, Basis, FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict,
 };
@@ -171,6 +172,10 @@ fn verbatim() -> Verbatim {
     [("Name".into(), "1".into())].into()
 }
 
+fn stored(service: &Service) -> StoredService {
+    service.into()
+}
+
 trait IntoService {
     fn into_service(self) -> Service;
 }
@@ -203,7 +208,6 @@ impl IntoService for ServiceSpec {
             reserved_before: None,
             kept_secrets: Default::default(),
             keeps_restrictions: false,
-            failed_labels: None,
             changes: Default::default(),
             spec: self,
         }
@@ -375,7 +379,10 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
 
 fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let restricted = Service { keeps_restrictions: true, ..service() };
-    vec![("value keeps restrictions", extension::encode(&restricted).split_off(wire::encode(&restricted).len()))]
+    vec![(
+        "value keeps restrictions",
+        extension::encode(&stored(&restricted)).split_off(wire::encode(&stored(&restricted)).len()),
+    )]
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -446,7 +453,7 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("record stopped slots", Record::StoppedSlots([(shoal_cluster::ServiceId([0x22; 16]), 3)].into()).encode()),
         ("record attempts", Record::Attempts(attempts().0, Some(attempts().1)).encode()),
         ("record member", Record::Member(member()).encode()),
-        ("service", wire::encode(&service())),
+        ("service", wire::encode(&stored(&service()))),
         ("node intent", wire::encode(&node_intent())),
         ("network", wire::encode(&object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() }))),
         ("secret", wire::encode(&object("key", DataSpec { bytes: 500 * 1024, is_template: false }))),
@@ -455,11 +462,11 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("completions", wire::encode(&completions())),
         ("volume claim", wire::encode(&(Key::volume(&VolumeName::new("Data").unwrap()), NodeId([0x11; 32])))),
         ("block claim", wire::encode(&NodeId([0x11; 32]))),
-        ("service of format 2", extension::encode(&service_of_format_2())),
+        ("service of format 2", extension::encode(&stored(&service_of_format_2()))),
         ("format", wire::encode(&2_u16)),
         ("record raised", Record::Entry(raised()).encode()),
-        ("service of format 3", extension::encode(&service_of_format_3())),
-        ("service of format 4", extension::encode(&service_of_format_4())),
+        ("service of format 3", extension::encode(&stored(&service_of_format_3()))),
+        ("service of format 4", extension::encode(&stored(&service_of_format_4()))),
         (
             "network of format 4",
             extension::encode(&object("back", NetworkSpec { verbatim: verbatim(), ..Default::default() })),
@@ -506,7 +513,7 @@ fn format_5_vectors() -> Vec<(&'static str, Vec<u8>)> {
             "value content",
             extension::encode(&Content { revision: 1, parts: mark, ring: id, was_shared: true, original: None }),
         ),
-        ("value service of format 5", extension::encode(&Service { contents: [(id, 2)].into(), ..service() })),
+        ("value service of format 5", extension::encode(&stored(&Service { contents: [(id, 2)].into(), ..service() }))),
     ]
 }
 
@@ -580,7 +587,10 @@ fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value login", extension::encode(&login)),
         ("value login of a grant", extension::encode(&Login { grant: Some(id), ..login })),
         ("value access grant", extension::encode(&grant)),
-        ("value users of a service", extension::encode(&with_users).split_off(wire::encode(&with_users).len())),
+        (
+            "value users of a service",
+            extension::encode(&stored(&with_users)).split_off(wire::encode(&stored(&with_users)).len()),
+        ),
     ]
 }
 
@@ -590,7 +600,7 @@ fn schedule_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let run = Run { revision: 1, order: 2, spec: 3, tick_ms: Some(4), started_ms: 5, missed: 6, skipped: 7, end };
 
     vec![
-        ("value scheduled job", extension::encode(&Service { scheduled, ..service() })),
+        ("value scheduled job", extension::encode(&stored(&Service { scheduled, ..service() }))),
         ("value runs", extension::encode(&Runs { handled_ms: 300, since_ms: 8, recent: vec![run] })),
     ]
 }
@@ -602,7 +612,7 @@ fn volume_template_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let placeholders = vec![NamePart::Slot, NamePart::NodeId, NamePart::NodeHostname];
 
     vec![
-        ("value service with a volume template", extension::encode(&service)),
+        ("value service with a volume template", extension::encode(&stored(&service))),
         ("value volume placeholders", wire::encode(&placeholders)),
     ]
 }
@@ -618,7 +628,7 @@ fn networking_vectors() -> Vec<(&'static str, Vec<u8>)> {
     task.container.generic_resources.insert("gpu".into(), 2);
 
     vec![
-        ("value service with a port range", extension::encode(&service)),
+        ("value service with a port range", extension::encode(&stored(&service))),
         ("value host network and resource fields", wire::encode(&extension::ExtensionFields::of(&task))),
     ]
 }
@@ -654,7 +664,7 @@ fn runtime_option_vectors() -> Vec<(&'static str, Vec<u8>)> {
     container.templated_files.insert(shoal_cluster::ObjectId([0x55; 16]));
 
     vec![
-        ("value service with runtime options", extension::encode(&service)),
+        ("value service with runtime options", extension::encode(&stored(&service))),
         ("value apparmor modes", wire::encode(&(AppArmor::Default, AppArmor::Disabled))),
         ("value template", extension::encode(&object("key", DataSpec { bytes: 1, is_template: true }))),
     ]
@@ -745,7 +755,7 @@ fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value issued certificate", extension::encode(&issued)),
         ("value own certificate", extension::encode(&own)),
         ("keys of certificates", wire::encode(&[settings.key(), account.key(), order.key(), issued.key(), own.key()])),
-        ("value https claims", extension::encode(&routed).split_off(wire::encode(&routed).len())),
+        ("value https claims", extension::encode(&stored(&routed)).split_off(wire::encode(&stored(&routed)).len())),
     ]
 }
 
@@ -998,12 +1008,12 @@ fn format_16_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value symptoms", wire::encode(&symptoms)),
         ("value failover", extension::encode(&failover)),
         ("value wrong clock", extension::encode(&Failover { has_wrong_clock: true, ..Failover::default() })),
-        ("value reserved before", extension::encode(&raised).split_off(wire::encode(&raised).len())),
+        ("value reserved before", extension::encode(&stored(&raised)).split_off(wire::encode(&stored(&raised)).len())),
         ("value volume identity", extension::encode(&claim)),
-        ("value changes", extension::encode(&updated).split_off(wire::encode(&updated).len())),
+        ("value changes", extension::encode(&stored(&updated)).split_off(wire::encode(&stored(&updated)).len())),
         ("value removed network", extension::encode(&RemovedObject::Network(network))),
         ("value basis", extension::encode(&Ruling { basis: Some(basis), ..ruling() })),
-        ("value kept secrets", extension::encode(&rotated).split_off(wire::encode(&rotated).len())),
+        ("value kept secrets", extension::encode(&stored(&rotated)).split_off(wire::encode(&stored(&rotated)).len())),
     ]
 }
 
@@ -1029,6 +1039,6 @@ fn encodings_round_trip() {
     }
 
     for service in [service(), service_of_format_2(), service_of_format_3(), service_of_format_4()] {
-        assert_eq!(extension::decode(&extension::encode(&service)), Ok((service, None)));
+        assert_eq!(extension::decode(&extension::encode(&stored(&service))), Ok((stored(&service), None)));
     }
 }

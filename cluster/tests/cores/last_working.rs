@@ -1,5 +1,6 @@
 //! Tests what rollbacks restore: the last version that worked, with its labels, but without a replaced secret.
 
+mod in_force;
 mod restrictions;
 
 use std::collections::BTreeMap;

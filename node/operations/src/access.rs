@@ -106,7 +106,7 @@ impl Permissions {
         }
 
         let service = views.service(id)?;
-        commands::keep_locked(&views.in_force(service), spec)
+        commands::keep_locked(&service.spec, spec)
     }
 
     /// Checks the result that a command would have.

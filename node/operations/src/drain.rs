@@ -145,7 +145,7 @@ fn left_behind(views: &Views, forecast: &Forecast, id: NodeId, live: &BTreeSet<S
     let node = node_name(views, &id);
     for service in replicated(views).filter(|service| service.spec.stays_with_data()) {
         for slot in live.range((service.id, 0)..=(service.id, u32::MAX)).filter(|slot| after.get(slot).is_some()) {
-            for (_, class) in views.effective(service).1.container.classified() {
+            for (_, class) in service.spec.task.container.classified() {
                 if let MountClass::HostPath(path) = class {
                     described.push(format!(
                         "{} moves, but its data in {} stays on {node}: to prevent this, first run \

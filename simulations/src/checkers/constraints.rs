@@ -24,7 +24,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let label = |name: &String| wanted.and_then(|wanted| wanted.labels.get(name)).map_or("", String::as_str);
         for order in node.containers.running() {
             let Some(service) = core.intent().service(&order.service) else { continue };
-            for constraint in &core.intent().in_force(service).placement.constraints {
+            for constraint in &service.spec.placement.constraints {
                 let actual = match &constraint.attribute {
                     Attribute::NodeLabel(name) => label(name).to_owned(),
                     Attribute::Hostname => node.name().to_owned(),

@@ -309,8 +309,8 @@ fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
     let Some(service) = core.intent().service(&order.service) else { return false };
     let verdict = core.intent().verdict(service);
     (verdict.is_open() || verdict.is_paused())
-        && order.revision != service.effective(verdict).0
-        && core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&core.intent().in_force(service)))
+        && order.revision != service.revision
+        && core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&service.spec))
 }
 
 /// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.
@@ -392,7 +392,8 @@ fn wanted(core: &Cluster) -> BTreeMap<SlotKey, Wanted> {
     {
         let verdict = core.intent().verdict(service);
         let paused = matches!(verdict, Verdict::Paused | Verdict::RollbackPaused);
-        let (revision, task) = service.effective(verdict);
+        let revision = service.revision;
+        let task = &service.spec.task;
         // With start-first, the old task keeps running next to a new task that never runs long enough.
         let goal = Goal::of(service, verdict);
         let beside = workload::is_flawed(core, task) && goal.config.order == UpdateOrder::StartFirst;

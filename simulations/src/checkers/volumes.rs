@@ -109,7 +109,7 @@ fn check_slot_names(core: &Cluster, order: &TaskOrder) -> Result<(), String> {
 
 /// Checks the assignments of the slots whose own volumes exist, and returns the number of such slots.
 fn check_slots(core: &Cluster, service: &Service) -> Result<usize, String> {
-    let spec = core.intent().in_force(service);
+    let spec = &service.spec;
     let mut bound = 0;
 
     for slot in (0..=spec.replicas).filter(|slot| spec.has_slot(*slot)) {
@@ -117,7 +117,7 @@ fn check_slots(core: &Cluster, service: &Service) -> Result<usize, String> {
             let Some(holder) = core.intent().volumes().get(&name) else { continue };
             let assigned = core.plan().assignments.get(&(service.id, slot));
             let must_run =
-                is_plain(&spec) && accepts_tasks(core, holder) && spec.task.container.volumes().next().is_none();
+                is_plain(spec) && accepts_tasks(core, holder) && spec.task.container.volumes().next().is_none();
             Assertion::VolumesOfSlots.reach();
             if assigned != Some(holder) && (assigned.is_some() || must_run) {
                 return Err(format!("{}.{slot} is assigned to {assigned:?}, but {name} is on {holder}", spec.name));
@@ -145,14 +145,14 @@ fn accepts_tasks(core: &Cluster, node: &NodeId) -> bool {
 /// Returns the node that must run all slots of a service: the node holds all its volumes and accepts tasks, and the
 /// service has no other placement requirements.
 fn home(core: &Cluster, service: &Service) -> Option<NodeId> {
-    let spec = core.intent().in_force(service);
+    let spec = &service.spec;
     let holder = |name: &VolumeName| core.intent().volumes().get(name).copied();
     let mut holders = spec.task.container.volumes().map(holder);
     let at = holders.next()??;
 
     let mut own = (1..=spec.replicas).flat_map(|slot| own_volumes(&spec.task, slot));
     let holds_all = holders.all(|holder| holder == Some(at)) && own.all(|name| holder(&name).is_none_or(|of| of == at));
-    (is_plain(&spec) && accepts_tasks(core, &at) && holds_all).then_some(at)
+    (is_plain(spec) && accepts_tasks(core, &at) && holds_all).then_some(at)
 }
 
 pub(super) fn is_global(core: &Cluster, order: &TaskOrder) -> bool {

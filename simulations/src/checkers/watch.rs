@@ -133,7 +133,7 @@ impl Watch {
         let Some(core) = exceptions::readable_core(&nodes[node]) else { return Ok(()) };
         let slot = (order.service, order.slot);
         let wanted = core.intent().service(&order.service).is_some_and(|service| {
-            let (revision, _) = core.intent().effective(service);
+            let revision = service.revision;
             // A job's task that must leave its node stops before another task starts.
             revision == order.revision && service.spec.has_slot(order.slot) && !service.spec.mode.is_job()
         });

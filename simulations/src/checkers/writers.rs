@@ -17,7 +17,7 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
     let verdict = core.intent().verdict(service);
     let may_start_previous = service.rollout.is_some() && matches!(verdict, Verdict::Progressing | Verdict::Paused);
     let previous = service.base().filter(|_| may_start_previous);
-    let writes = writes_data(service.effective(verdict).1) || previous.is_some_and(|base| writes_data(&base.spec.task));
+    let writes = writes_data(&service.spec.task) || previous.is_some_and(|base| writes_data(&base.spec.task));
 
     writes && spec.update.order == UpdateOrder::StopFirst && !spec.mode.is_global() && !spec.is_fenced()
 }

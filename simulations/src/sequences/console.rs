@@ -75,7 +75,7 @@ impl Scenario {
     /// Does what `service update` does.
     pub(super) fn update(&mut self, service: Service, change: impl FnOnce(&mut ServiceSpec)) {
         let current = self.inspect(service);
-        let mut spec = self.core().intent().in_force(&current).into_owned();
+        let mut spec = current.spec.clone();
         change(&mut spec);
         self.send(Command::UpdateService { id: current.id, version: current.index, spec });
     }

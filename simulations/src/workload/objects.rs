@@ -80,17 +80,15 @@ pub(crate) fn rewrite(world: &mut World, object: u64, at: usize) {
     let Some(core) = world.core(at).filter(|_| is_responsive) else { return };
     let Some((id, _)) = find(core, &key) else { return };
 
-    let users = core
-        .intent()
-        .services()
-        .filter(|service| core.intent().in_force(service).task.container.files.iter().any(|file| file.id == id));
+    let users =
+        core.intent().services().filter(|service| service.spec.task.container.files.iter().any(|file| file.id == id));
     let users: Vec<Service> = users.cloned().collect();
 
     world.ledger.rewritten.insert(key);
     for service in users {
         let key = Key::service(&service.spec.name);
         // After an automatic rollback, the new version is based on the write that the rollback has restored.
-        if service.failed_labels.is_some()
+        if service.failed_update().is_some()
             && let Some(history) = world.ledger.histories.get_mut(&key)
         {
             history.unanswered.push(service.spec.labels.get(WRITE_LABEL).and_then(|label| label.parse().ok()));

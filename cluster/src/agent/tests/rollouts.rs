@@ -364,8 +364,9 @@ fn rollback_needs_its_own_stability_marks() {
     rule(&mut world, Verdict::RolledBack);
     let arrived = |world: &World| {
         let plan = world.plan();
-        let goal = rollout::Goal::of(&service, Verdict::RolledBack);
-        rollout::Progress::of(&service, &goal, world.cluster(&plan)).arrived
+        let service = world.intent.service(&service.id).expect("the service exists");
+        let goal = rollout::Goal::of(service, Verdict::RolledBack);
+        rollout::Progress::of(service, &goal, world.cluster(&plan)).arrived
     };
     assert_eq!(arrived(&world), BTreeSet::from([3, 4]), "the slots that were never updated have run long enough");
 

@@ -76,8 +76,10 @@ fn replace(ctx: &mut Context, version: &ContentVersion, successor: ContentRef) -
 
     let users = ctx.intent.services().filter(|service| services::contents_in_force(ctx, service).contains(content));
     // An update that has failed with the successor is not repeated.
-    let users: Vec<Service> =
-        users.filter(|service| ctx.intent.encrypted().mounts(&service.spec.task, content)).cloned().collect();
+    let users = users.filter(|service| {
+        service.failed_update().is_none_or(|failed| ctx.intent.encrypted().mounts(&failed.spec.task, content))
+    });
+    let users: Vec<Service> = users.cloned().collect();
     for service in &users {
         check_understood(ctx, &Key::service(&service.spec.name))?;
         objects::mount_current(ctx, service, &content.id)?;

@@ -88,8 +88,7 @@ fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) ->
     }
 
     if before.is_empty() {
-        let published =
-            others().find_map(|other| Some((proxy_ports(&ctx.intent.in_force(other)).next()?, &other.spec)));
+        let published = others().find_map(|other| Some((proxy_ports(&other.spec).next()?, &other.spec)));
         if let Some((port, owner)) = published.or_else(|| Some((proxy_ports(spec).next()?, spec))) {
             return Err(HttpsError::PortPublished { port, service: owner.name.clone() }.into());
         }
@@ -98,7 +97,7 @@ fn check_routes(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) ->
 }
 
 fn check_published(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Result<(), HttpsError> {
-    let had = |port: u16| current.is_some_and(|old| proxy_ports(&ctx.intent.in_force(old)).any(|old| old == port));
+    let had = |port: u16| current.is_some_and(|old| proxy_ports(&old.spec).any(|old| old == port));
     let Some(port) = proxy_ports(spec).find(|port| !had(*port)) else { return Ok(()) };
 
     let keeps_routes = |service: &&Service| {

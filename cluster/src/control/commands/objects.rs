@@ -148,7 +148,7 @@ pub(super) fn update_data(
 
 /// Returns `true` if an update of this secret or config writes a new version of a service.
 fn follows_update(ctx: &Context, service: &Service, id: &ObjectId) -> bool {
-    let spec = ctx.intent.in_force(service);
+    let spec = &service.spec;
     if !spec.task.container.files.iter().any(|file| file.id == *id) {
         return false;
     }
@@ -165,7 +165,7 @@ pub(super) fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId)
     let mut kept = services::contents_in_force(ctx, service);
     kept.retain(|content| content.id != *id);
 
-    let mut spec = ctx.intent.in_force(service).into_owned();
+    let mut spec = service.spec.clone();
     services::renew_contents(ctx, service, &mut spec, &kept);
     let next = services::next_version(ctx, service, spec, false);
     services::write(ctx, next)
@@ -173,12 +173,9 @@ pub(super) fn mount_current(ctx: &mut Context, service: &Service, id: &ObjectId)
 
 /// Starts a rolling update that replaces a service's tasks, so that they get new contents without a pin.
 fn replace_tasks(ctx: &mut Context, service: &Service) -> Result<Receipt, CommandError> {
-    // Start from the effective task spec, so that a revision that was rolled back is not retried.
-    let (_, effective) = ctx.intent.effective(service);
-    let mut task = effective.clone();
-    task.force_update = task.force_update.max(service.spec.task.force_update).saturating_add(1);
+    let mut spec = service.spec.clone();
+    spec.task.force_update = service.next_force_update(spec.task.force_update);
 
-    let spec = ServiceSpec { task, ..service.spec.clone() };
     let next = services::next_version(ctx, service, spec, false);
     services::write(ctx, next)
 }

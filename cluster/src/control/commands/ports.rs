@@ -27,7 +27,7 @@ pub(super) fn assign(ctx: &Context, current: Option<&Service>, spec: &mut Servic
     }
 
     let claims = ports(&ctx.intent);
-    let before = current.map_or_default(|current| ctx.intent.in_force(current).into_owned().endpoint);
+    let before = current.map_or_default(|current| current.spec.endpoint.clone());
     let other_holder = |outside: &Outside| {
         let mut holders = holders(claims.get(outside)?);
         holders.find(|holder| current.is_none_or(|current| current.id != holder.service))
@@ -85,7 +85,7 @@ fn port_taken(ctx: &Context, port: u16, holder: &Claim) -> CommandError {
 /// Returns the times at which the ports of `next` were added, as [`Service::ports_ms`] stores them.
 pub(super) fn published_since(ctx: &Context, current: &Service, next: &ServiceSpec) -> BTreeMap<Outside, u64> {
     let mut since = BTreeMap::new();
-    let before = ctx.intent.in_force(current).endpoint.published();
+    let before = current.spec.endpoint.published();
     let is_long = next.endpoint.ports.len() > BASE_PORTS_MAX;
     for outside in next.endpoint.ports.iter().filter_map(Port::outside) {
         if !before.contains_key(&outside) {

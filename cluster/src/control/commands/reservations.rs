@@ -29,7 +29,7 @@ pub(super) fn before(ctx: &Context, current: &Service, next: &ServiceSpec) -> Op
 pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError> {
     let spec = &service.spec;
     let current = ctx.intent.service(&service.id);
-    let is_raised = current.is_none_or(|current| is_raised(ctx, current, spec));
+    let is_raised = current.is_none_or(|current| is_raised(current, spec));
     let current = current.map(|current| &current.spec);
     let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
 
@@ -64,10 +64,8 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
 }
 
 /// Returns `true` if each task of the next version reserves more CPU, memory or generic resources.
-fn is_raised(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool {
-    // Generic resources belong to the revision, so an automatic rollback has restored the earlier ones.
-    let in_force = ctx.intent.in_force(current);
-    let held = &in_force.task.container.generic_resources;
+fn is_raised(current: &Service, next: &ServiceSpec) -> bool {
+    let held = &current.spec.task.container.generic_resources;
     let mut wanted = next.task.container.generic_resources.iter();
 
     current.spec.reserved.least(next.reserved) != next.reserved

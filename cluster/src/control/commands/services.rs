@@ -22,6 +22,7 @@ use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::service::host_access::FORMAT_WITH_HOST_ACCESS;
 use crate::intent::model::service::restrictions::FORMAT_WITH_RESTRICTIONS;
 use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
+use crate::intent::model::stored::StoredService;
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt, VersionError};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
@@ -77,7 +78,6 @@ pub(super) fn insert(
         reserved_before: None,
         kept_secrets: BTreeSet::new(),
         keeps_restrictions: false,
-        failed_labels: None,
         spec,
     };
     write(ctx, service)
@@ -123,8 +123,7 @@ pub(super) fn renew_contents(ctx: &Context, current: &Service, spec: &mut Servic
 
 /// Returns the versions of the secrets and configs that the tasks of a service should have.
 pub(super) fn contents_in_force(ctx: &Context, service: &Service) -> Vec<ContentRef> {
-    let (_, task) = ctx.intent.effective(service);
-    ctx.intent.encrypted().all_mounted(task).collect()
+    ctx.intent.encrypted().all_mounted(&service.spec.task).collect()
 }
 
 fn replace(ctx: &mut Context, id: &ServiceId, read_index: u64, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
@@ -187,7 +186,7 @@ pub(super) fn rollback(
 /// Fails if something that the spec uses is gone, or belongs to another service now.
 pub(super) fn restored(ctx: &Context, current: &Service, mut spec: ServiceSpec) -> Result<Service, CommandError> {
     // The secrets come first, because the contents that they replace may have been destroyed.
-    current.keep_replaced_secrets(ctx.intent.verdict(current), ctx.intent.encrypted(), &mut spec);
+    current.keep_replaced_secrets(ctx.intent.encrypted(), &mut spec);
 
     contents::check_stored(ctx, &spec)?;
     objects::check_references(ctx, &spec)?;
@@ -240,7 +239,8 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
     let task_revision = spec.task.revision();
     let scheduled = scheduled(ctx, Some(current), &spec);
     let loses_schedule = current.scheduled.is_some() && scheduled.is_none();
-    let changes_tasks = task_revision != current.spec.task.revision();
+    let last_written = current.failed_update().map_or(&current.spec, |failed| &failed.spec);
+    let changes_tasks = task_revision != last_written.task.revision();
     let starts_rollout = changes_tasks || retries_rollout(ctx, current, &spec) || loses_schedule;
     // A rollback that only retries a failed update does not return to an earlier release.
     let backward = backward && (changes_tasks || current.rollout.is_none_or(|rollout| rollout.backward));
@@ -264,7 +264,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
 
     // A value that is only encrypted has not changed, and must not override a concurrent change in a merge.
     let mut decryptor = ctx.intent.decryptor();
-    let from = decryptor.spec(ctx.intent.in_force(current).into_owned());
+    let from = decryptor.spec(current.spec.clone());
     let to = decryptor.spec(spec.clone());
     let update = Update { dot, wall_ms: ctx.now.wall_ms, from: &from, to: &to, starts_rollout };
     let changes = current.changes.after(&update);
@@ -287,7 +287,6 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
         reserved_before: reservations::before(ctx, current, &spec),
         kept_secrets: BTreeSet::new(),
         keeps_restrictions: false,
-        failed_labels: None,
         changes,
         spec,
     }
@@ -344,13 +343,17 @@ fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_upd
     // The first version has no rollout, and therefore no verdict that could say whether it has worked.
     let is_broken = current.rollout.is_none() && has_only_failed(ctx, current);
     let ended = if is_broken { Ended::Replaced } else { ctx.intent.proven_verdict(current).ended() };
-    // A rollback that keeps secrets or restrictions has added a version to the history, which may exceed its limits.
-    let has_grown = verdict.is_back() && (!current.kept_secrets.is_empty() || current.keeps_restrictions);
+    let is_repeated = match current.failed_update() {
+        // A rollback that keeps secrets or restrictions has added a version, so the history may exceed its limits.
+        Some(_) if !current.kept_secrets.is_empty() || current.keeps_restrictions => false,
+        Some(failed) => spec.has_settings_of(&failed.spec),
+        None => spec.has_settings_of(&current.spec),
+    };
 
     let mut history = if starts_update && let Some(history) = current.history_after_rollback(ended, spec) {
         history
-    } else if spec.has_settings_of(&current.requested()) && !has_grown {
-        current.history.clone()
+    } else if is_repeated {
+        current.earlier_versions().to_vec()
     } else {
         current.history_with(ended, spec)
     };
@@ -402,17 +405,17 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     service.kept_secrets = kept_secrets(ctx, &service);
     service.keeps_restrictions = ctx.intent.format() >= FORMAT_WITH_RESTRICTIONS && service.is_narrower_than_base();
     record_user(ctx, &mut service);
-    while !service.changes.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
+    while !service.changes.is_empty() && is_too_large(&service) {
         service.changes.drop_oldest();
     }
     // The history leaves no room for the claims of many routes in a service that also publishes many ports.
-    while !service.https_ms.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
+    while !service.https_ms.is_empty() && is_too_large(&service) {
         if service.history.pop().is_none() {
             return Err(HttpsError::TooLarge.into());
         }
     }
 
-    check_format(ctx, service.format())?;
+    check_format(ctx, StoredService::from(&service).format())?;
     if service.spec.task.gains_host_access(ctx.intent.service(&service.id).map(|previous| &previous.spec.task)) {
         check_format(ctx, FORMAT_WITH_HOST_ACCESS)?;
     }
@@ -420,7 +423,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     volumes::release_unneeded(ctx, &service);
 
     // No slot is ahead of the base after an automatic rollback, even if the same update is tried again.
-    if ctx.intent.service(&service.id).is_some_and(|previous| ctx.intent.verdict(previous).is_back()) {
+    if ctx.intent.service(&service.id).is_some_and(|previous| previous.failed_update().is_some()) {
         let progress = ctx.intent.forget_completions(ctx.now.wall_ms, &service.id, None);
         ctx.publish_all(progress);
     }
@@ -434,6 +437,10 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     Ok(Receipt::Service { id: service.id, version: service.version })
 }
 
+fn is_too_large(service: &Service) -> bool {
+    extension::encode(&StoredService::from(service)).len() > VALUE_BYTES_MAX
+}
+
 /// Records who wrote a new version, and forgets the users of the versions that have left the history.
 fn record_user(ctx: &Context, service: &mut Service) {
     let Service { users, history, version, .. } = service;
@@ -443,7 +450,7 @@ fn record_user(ctx: &Context, service: &mut Service) {
     }
 
     // The history can fill the whole value, and it is more important than the users.
-    while !service.users.is_empty() && extension::encode(service).len() > VALUE_BYTES_MAX {
+    while !service.users.is_empty() && is_too_large(service) {
         service.users.pop_first();
     }
 }

@@ -1,6 +1,5 @@
 //! The command that undoes the last deployment of a stack.
 
-use alloc::borrow::Cow;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
@@ -31,9 +30,8 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
     let mut decryptor = ctx.intent.decryptor();
     let stored = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
     let changes = stored.into_iter().map(|undo| decryptor.undo(&undo).unwrap_or(undo)).collect();
-    let in_force = ctx.intent.services().map(|service| ctx.intent.in_force(service).into_owned());
-    let in_force = in_force.map(|spec| Cow::Owned(decryptor.spec(spec)));
-    let StackRollback { changes, .. } = StackRollback::new(changes, in_force, ctx.intent.data(DataKind::Secret));
+    let specs: Vec<_> = ctx.intent.services().map(|service| decryptor.spec(service.spec.clone())).collect();
+    let StackRollback { changes, .. } = StackRollback::new(changes, specs.iter(), ctx.intent.data(DataKind::Secret));
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| match error {
         CommandError::Version(changed @ VersionError::ChangedSince { .. }) => changed,
@@ -62,8 +60,7 @@ fn undo_all(ctx: &mut Context, changes: &[Undo]) -> Result<(), CommandError> {
         }
 
         let current = undo.change.service().and_then(|name| ctx.intent.service_named(name)).cloned();
-        let in_force = current.as_ref().map(|service| ctx.intent.in_force(service).into_owned());
-        let in_force = in_force.map(|spec| ctx.intent.decryptor().spec(spec));
+        let in_force = current.as_ref().map(|service| ctx.intent.decryptor().spec(service.spec.clone()));
         let has_completed = current.as_ref().is_some_and(|service| deployments::has_completed(ctx, service));
         match (undo.reversal(in_force.as_ref(), has_completed), &current) {
             (Reversal::Remove, Some(service)) => services::delete(ctx, service),
@@ -139,7 +136,7 @@ fn restore_service(ctx: &mut Context, spec: ServiceSpec, changes: &[Undo]) -> Re
 fn release_ports(ctx: &mut Context, targets: &[ServiceSpec]) -> Result<(), CommandError> {
     for target in targets {
         let Some(current) = ctx.intent.service_named(&target.name) else { continue };
-        let mut spec = ctx.intent.in_force(current).into_owned();
+        let mut spec = current.spec.clone();
         spec.endpoint.ports.retain(|port| target.endpoint.ports.contains(port));
         if spec.labels.get(HTTPS_LABEL) != target.labels.get(HTTPS_LABEL) {
             spec.labels.remove(HTTPS_LABEL);

@@ -200,7 +200,7 @@ fn apart_from_unnamed(
         let mut needed = claims.homes_of_slot(spec, &spec.task, slot);
         if let Some(current) = current {
             // A named volume that hides an anonymous volume can inherit its files only on their node.
-            let anonymous = claims.anonymous_of_slot(current, ctx.intent.effective(current).1, slot);
+            let anonymous = claims.anonymous_of_slot(current, &current.spec.task, slot);
             let is_needed = |name: &VolumeName| current.uses_anonymous(&spec.task, slot, name, |_| true);
             needed.extend(anonymous.into_iter().filter(|(name, _)| is_needed(name)));
             needed.extend(claims.anonymous_of_slot(current, &spec.task, slot));

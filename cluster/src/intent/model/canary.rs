@@ -192,7 +192,9 @@ impl Intent {
     /// Returns the canary of a service's current rollout. A rollback has none, and neither has a return to the base.
     pub fn canary(&self, service: &Service) -> Option<Canary> {
         let policy = Policy::of(&service.spec).ok()??;
-        if service.rollout?.backward || service.base()?.revision == service.revision {
+        // The canary of an update that was rolled back stays known, because its rejection explains the rollback.
+        let revision = service.failed_update().map_or(service.revision, |failed| failed.revision);
+        if service.rollout?.backward || service.base()?.revision == revision {
             return None;
         }
 

@@ -117,7 +117,7 @@ impl Replaced {
     /// Finds the spec that the deployment has written in the history, for a record that lacks it.
     fn find_written<'a>(&'a self, service: &'a Service, written_ms: u64) -> &'a ServiceSpec {
         // The time only identifies the write. Later writes that leave the tasks alone can have taken its place.
-        if service.updated_ms == written_ms {
+        if service.updated_ms == written_ms && service.failed_update().is_none() {
             return &service.spec;
         }
         if let Some(kept) = service.history.iter().find(|kept| kept.written_ms == written_ms) {

@@ -14,7 +14,7 @@ use super::history::{Ended, Kept};
 use super::object::Encrypted;
 use super::service::https::HTTPS_LABEL;
 use super::service::restrictions::Restrictions;
-use super::service::{PARTITION_LABEL, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
+use super::service::{PARTITION_LABEL, PlacementSpec, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use super::update::Verdict;
 use crate::id::ObjectId;
 
@@ -43,7 +43,7 @@ impl Service {
     /// Returns the last version that worked: the current spec once its rollout has completed, and otherwise the spec
     /// to which an automatic rollback returns.
     pub fn last_working(&self, verdict: Verdict) -> Cow<'_, ServiceSpec> {
-        if verdict == Verdict::Completed {
+        if verdict == Verdict::Completed || self.failed_update().is_some() {
             return Cow::Borrowed(&self.spec);
         }
 
@@ -52,7 +52,7 @@ impl Service {
             service.history = history;
         }
         service.apply_rollback(PlanLabels::Restore);
-        Cow::Owned(service.in_force(true).into_owned())
+        Cow::Owned(service.spec)
     }
 
     /// Returns the history for an update that interrupts an operator's rollback, or `None` if it interrupts none.
@@ -98,7 +98,6 @@ impl Service {
             history: self.history[position + 1..].to_vec(),
             kept_secrets: BTreeSet::new(),
             keeps_restrictions: false,
-            failed_labels: None,
             ..self.clone()
         };
         then.base().is_some().then(|| then.last_working(Verdict::Progressing).into_owned())
@@ -108,10 +107,10 @@ impl Service {
     /// not it has worked, unless the operator names version `to`.
     pub fn rollback_target(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Kept> {
         if let Some(version) = to {
-            return self.history.iter().find(|earlier| earlier.version == version).cloned();
+            return self.earlier_versions().iter().find(|earlier| earlier.version == version).cloned();
         }
 
-        let previous = self.history.first()?;
+        let previous = self.earlier_versions().first()?;
         let Some(base) = self.base() else { return Some(previous.clone()) };
 
         // The previous version may be this unfinished update before it was scaled, or an earlier canary.
@@ -142,34 +141,34 @@ impl Service {
     /// Returns the result of `service rollback`: its [target](Self::rollback_target) with the restrictions that stay.
     pub fn rollback(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Rollback> {
         let Kept { version, mut spec, .. } = self.rollback_target(to, verdict, canary)?;
-        let restrictions = spec.keep_restrictions(&self.in_force(verdict.is_back()), &[]);
+        let restrictions = spec.keep_restrictions(&self.spec, &[]);
         Some(Rollback { version, spec, restrictions })
     }
 
     /// Returns `true` if the current spec has a restriction that its base lacks.
     pub(crate) fn is_narrower_than_base(&self) -> bool {
-        self.base().is_some_and(|base| self.restrict_base(&mut base.spec.clone()).is_some())
+        self.base().is_some_and(|base| self.restrict_base(&mut base.spec.clone(), &self.spec).is_some())
     }
 
     /// Returns the restrictions of a failed update that its automatic rollback has kept.
     pub fn kept_restrictions(&self) -> Option<Restrictions> {
-        if !self.keeps_restrictions || self.failed_labels.is_none() {
+        if !self.keeps_restrictions {
             return None;
         }
 
+        let failed = self.failed_update()?;
         let base = self.base()?;
         let original = self.history.iter().rfind(|kept| kept.version == base.version)?;
-        self.restrict_base(&mut original.spec.clone())
+        self.restrict_base(&mut original.spec.clone(), &failed.spec)
     }
 
     /// Gives the spec of the base the restrictions of the update.
-    fn restrict_base(&self, base: &mut ServiceSpec) -> Option<Restrictions> {
-        let requested = self.requested();
+    fn restrict_base(&self, base: &mut ServiceSpec, update: &ServiceSpec) -> Option<Restrictions> {
         // Routes that survive the rollback need their protection too.
         if self.changes.is_label_set_alone(HTTPS_LABEL) {
-            base.labels.extend(requested.labels.get(HTTPS_LABEL).map(|routes| (HTTPS_LABEL.into(), routes.clone())));
+            base.labels.extend(update.labels.get(HTTPS_LABEL).map(|routes| (HTTPS_LABEL.into(), routes.clone())));
         }
-        base.keep_restrictions(&requested, &[])
+        base.keep_restrictions(update, &[])
     }
 
     /// Returns `true` if the tasks of a revision have completed a rollout.
@@ -179,8 +178,8 @@ impl Service {
     }
 
     /// Gives an earlier spec, to which an operator returns, the secrets that have been replaced since.
-    pub(crate) fn keep_replaced_secrets(&self, verdict: Verdict, encrypted: &Encrypted, spec: &mut ServiceSpec) {
-        let mut in_force = self.in_force(verdict.is_back()).into_owned();
+    pub(crate) fn keep_replaced_secrets(&self, encrypted: &Encrypted, spec: &mut ServiceSpec) {
+        let mut in_force = self.spec.clone();
         let kept = encrypted.secrets_to_keep(&in_force.task, &spec.task);
 
         // The service may have stopped using a secret that the earlier spec mounts.
@@ -191,29 +190,21 @@ impl Service {
         self.copy_contents(&in_force.task, &kept, spec);
     }
 
-    /// Returns the spec as its author wrote it, including any labels that a rollback has undone.
-    pub fn requested(&self) -> Cow<'_, ServiceSpec> {
-        match &self.failed_labels {
-            Some(labels) => Cow::Owned(ServiceSpec { labels: labels.clone(), ..self.spec.clone() }),
-            None => Cow::Borrowed(&self.spec),
-        }
-    }
-
-    /// Adapts a decoded service to the rollback of its update. The stored service does not change.
+    /// Turns a service as it was written into the service that is in force after its automatic rollback.
     ///
-    /// Labels are read in many places, so they are restored here. [`Self::in_force`] restores the other settings.
-    pub(crate) fn apply_rollback(&mut self, plan_labels: PlanLabels) {
-        if self.failed_labels.is_some() {
-            return;
-        }
-
-        // The base comes first, because the labels are restored from it.
-        self.add_adapted_base();
-
+    /// All nodes must derive the same spec, because the rollback is only a verdict and the stored service stays.
+    pub(in crate::intent) fn apply_rollback(&mut self, plan_labels: PlanLabels) {
+        debug_assert!(self.failed_update().is_none(), "an update is rolled back only once");
+        let failed = self.as_kept(Ended::RolledBack);
         let claims: Vec<_> = self.https_claims().collect();
-        let labels = self.restored_labels(plan_labels);
         let routes_before = self.spec.https_routes();
-        self.failed_labels = Some(core::mem::replace(&mut self.spec.labels, labels));
+
+        // The base comes first, because the settings are restored from it.
+        self.add_adapted_base();
+        if let Some(base) = self.base() {
+            (self.revision, self.spec) = (base.revision, self.restored_spec(&base.spec, plan_labels));
+        }
+        self.history.insert(0, failed);
 
         let routes = self.spec.https_routes();
         if routes != routes_before {
@@ -225,17 +216,41 @@ impl Service {
         }
     }
 
-    fn restored_labels(&self, plan_labels: PlanLabels) -> BTreeMap<String, String> {
-        let mut labels = self.spec.labels.clone();
-        let Some(base) = self.base() else { return labels };
+    /// Every field is named, so that a new setting does not compile until it is either restored or kept.
+    fn restored_spec(&self, base: &ServiceSpec, plan_labels: PlanLabels) -> ServiceSpec {
+        let latest = &self.spec;
+        ServiceSpec {
+            task: base.task.clone(),
+            networks: base.networks.clone(),
+            endpoint: base.endpoint.clone(),
+            labels: self.restored_labels(base, plan_labels),
+            // The limit per node, the replicas and the reservations describe the load, not the release.
+            placement: PlacementSpec {
+                replicas_per_node_max: latest.placement.replicas_per_node_max,
+                ..base.placement.clone()
+            },
+            replicas: latest.replicas,
+            reserved: latest.reserved,
+            // These settings must also protect the next attempt.
+            update: latest.update,
+            rollback: latest.rollback,
+            // No update changes the name or the mode, and the client's spelling has no effect.
+            name: latest.name.clone(),
+            mode: latest.mode,
+            verbatim: latest.verbatim.clone(),
+        }
+    }
 
-        let keys: BTreeSet<&String> = self.spec.labels.keys().chain(base.spec.labels.keys()).collect();
+    fn restored_labels(&self, base: &ServiceSpec, plan_labels: PlanLabels) -> BTreeMap<String, String> {
+        let mut labels = self.spec.labels.clone();
+
+        let keys: BTreeSet<&String> = self.spec.labels.keys().chain(base.labels.keys()).collect();
         for key in keys {
             if self.label_survives_rollback(key, plan_labels) {
                 continue;
             }
 
-            match base.spec.labels.get(key) {
+            match base.labels.get(key) {
                 Some(value) => labels.insert(key.clone(), value.clone()),
                 None => labels.remove(key),
             };
@@ -269,7 +284,7 @@ impl Service {
         }
         if self.keeps_restrictions {
             let mut narrowed = base.spec.clone();
-            self.restrict_base(&mut narrowed);
+            self.restrict_base(&mut narrowed, &self.spec);
             // The next write stores this spec, and no node accepts a history with a spec that is too large.
             if narrowed.check().is_ok() {
                 base.spec = narrowed;

@@ -1,4 +1,4 @@
-//! The service spec that operators write, and the stored service that wraps it.
+//! The service spec that operators write, and the service that wraps it.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use self::network::{Attachment, Endpoint, Outside};
 use super::constraint::{Constraint, Spread};
-use super::history::{Kept, Packed};
+use super::history::Kept;
 use super::runs::Scheduled;
 use super::update::{FailureAction, Rollout, UpdateConfig};
 use super::verbatim::Verbatim;
@@ -60,9 +60,9 @@ const ON: &str = "on";
 /// The value of [`REBALANCE_LABEL`] that pins slots to their nodes for as long as possible.
 const OFF: &str = "off";
 
-/// A service as it is stored in intent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Packed", into = "Packed")]
+/// A service with the spec and the revision that are in force. After an automatic rollback, those are the restored
+/// spec and its revision, and the [failed update](Self::failed_update) is the first entry of the history.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
     /// Never changes during the service's lifetime.
     pub id: ServiceId,
@@ -79,7 +79,7 @@ pub struct Service {
     pub updated_ms: u64,
     /// The node on which it was last written.
     pub author: NodeId,
-    /// The rollout of the current revision, or `None` if the service has never had another revision.
+    /// The rollout of the last update, or `None` if the service has never had another revision.
     pub rollout: Option<Rollout>,
     /// The earlier revisions, newest first. Their number and total size are limited.
     pub history: Vec<Kept>,
@@ -105,9 +105,6 @@ pub struct Service {
     pub kept_secrets: BTreeSet<ObjectId>,
     /// Whether an automatic rollback keeps the [restrictions](ServiceSpec::keep_restrictions) that the base lacks.
     pub keeps_restrictions: bool,
-    /// After an automatic rollback, the labels of the failed update. `spec` then has the restored labels. This field
-    /// is not stored but set when the register is read.
-    pub failed_labels: Option<BTreeMap<String, String>>,
     pub spec: ServiceSpec,
 }
 

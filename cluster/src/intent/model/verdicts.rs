@@ -1,8 +1,6 @@
 //! Reads and writes the verdicts on rollouts.
 
-use alloc::borrow::Cow;
-
-use super::service::{Service, ServiceSpec, TaskSpec};
+use super::service::{Service, ServiceSpec};
 use super::update::{Ruling, Verdict};
 use crate::clock::Stamp;
 use crate::id::RolloutDirection;
@@ -40,19 +38,9 @@ impl Intent {
         self.rolling().chain(ended.map(|(service, _)| service))
     }
 
-    /// Returns the revision and the task spec that the slots of a service should run.
-    pub fn effective<'a>(&self, service: &'a Service) -> (u64, &'a TaskSpec) {
-        service.effective(self.verdict(service))
-    }
-
     /// Returns the specs from which a service may still start tasks. See [`Service::in_use`].
     pub fn in_use<'a>(&self, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> + use<'a> {
         service.in_use(self.verdict(service))
-    }
-
-    /// Returns the spec that applies to a service under its current verdict. See [`Service::in_force`].
-    pub fn in_force<'a>(&self, service: &'a Service) -> Cow<'a, ServiceSpec> {
-        service.in_force(self.served.is_back(&service.id))
     }
 
     /// Returns the services that are being updated or rolled back, sorted by id.

@@ -63,7 +63,7 @@ pub(super) fn slots<'a>(cluster: StateRef<'a>, written: &PathIndex) -> Vec<OpenS
             continue;
         }
 
-        let (_, task) = cluster.intent.effective(service);
+        let task = &service.spec.task;
         let classes = || task.container.classified().map(|(_, class)| class);
         if classes().any(|class| matches!(class, MountClass::HostFiles(_))) {
             readers.push(service);
@@ -98,7 +98,8 @@ fn add_slots<'a>(
     follows: impl Fn(u32, &str) -> bool,
 ) {
     let claims = cluster.intent.claims();
-    let (revision, task) = cluster.intent.effective(service);
+    let revision = service.revision;
+    let task = &service.spec.task;
     let mut suitable = None;
 
     for (number, assigned) in cluster.plan.assignments.slots(&service.id) {
@@ -169,9 +170,9 @@ fn open_path(
 }
 
 fn suitable_nodes(cluster: StateRef<'_>, service: &Service) -> Rc<[NodeId]> {
-    let spec = cluster.intent.in_force(service);
+    let spec = &service.spec;
     let nodes = cluster.membership.insiders().map(|member| inputs::node_input(member, cluster.intent));
-    nodes.filter(|node| node.suits(&spec)).map(|node| node.id).collect()
+    nodes.filter(|node| node.suits(spec)).map(|node| node.id).collect()
 }
 
 /// Returns `true` if any node still knows a finished task of a slot that has mounted a path.

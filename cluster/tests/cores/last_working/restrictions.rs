@@ -30,7 +30,7 @@ fn open(world: World) -> World {
 
 fn assert_restricted(world: &World) {
     let service = world.only_service(0);
-    let spec = world.core(0).intent().in_force(&service);
+    let spec = &service.spec;
     assert_eq!(spec.endpoint.ports, [port(LOOPBACK)]);
     assert!(spec.labels.contains_key(ALLOW_LABEL));
     assert_eq!(world.releases(), [1; 3]);
@@ -64,7 +64,7 @@ fn automatic_rollback_in_the_previous_format_has_the_result_of_the_previous_rele
     let mut world = open(World::in_previous_format(2));
     deploy(&mut world, 2, published(2, LOOPBACK, &[]));
     fail_release(&mut world, 2);
-    assert_eq!(world.core(0).intent().in_force(&world.only_service(0)).endpoint.ports, [port("")]);
+    assert_eq!(world.only_service(0).spec.endpoint.ports, [port("")]);
 }
 
 #[test]

@@ -30,7 +30,7 @@ impl World {
     /// Changes the spec that `service inspect` shows on a node.
     pub fn update(&mut self, node: usize, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.only_service(node);
-        let mut spec = self.core(node).intent().in_force(&service).into_owned();
+        let mut spec = service.spec.clone();
         edit(&mut spec);
         self.apply(node, Command::UpdateService { id: service.id, version: service.index, spec }).unwrap();
     }

@@ -97,9 +97,7 @@ fn pinning_spec<'a>(views: &'a Views, order: &'a TaskOrder) -> &'a TaskSpec {
     }
     let Some(service) = views.service(&order.service) else { return &order.spec };
 
-    let effective = std::iter::once(views.effective(service));
-    let mut specs = effective.chain(service.history.iter().map(|kept| (kept.revision, &kept.spec.task)));
-    specs.find(|(revision, _)| *revision == order.revision).map_or(&order.spec, |(_, task)| task)
+    service.spec_of(order.revision).map_or(&order.spec, |spec| &spec.task)
 }
 
 /// Returns `true` if this node can decrypt the version of a file that a task needs.

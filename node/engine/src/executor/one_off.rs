@@ -28,7 +28,7 @@ pub fn order(executor: &Executor, views: &Views, service: &Service, id: TaskId) 
         fenced: false,
         resources: Default::default(),
         origin: None,
-        spec: views.in_force(service).task.clone(),
+        spec: service.spec.task.clone(),
     };
 
     if order.spec.has_ciphertext() {

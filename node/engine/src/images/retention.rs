@@ -146,7 +146,7 @@ impl Needs {
         add(&working, Need::Previous, None);
         let mut completed = service.history.iter().filter(|kept| kept.ended == Ended::Completed);
         let before = completed.find(|kept| kept.spec.task.image.digest != working.task.image.digest);
-        for kept in [service.history.first(), before].into_iter().flatten() {
+        for kept in [service.earlier_versions().first(), before].into_iter().flatten() {
             add(&kept.spec, Need::Previous, None);
         }
 

@@ -16,6 +16,7 @@ use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::stored::StoredService;
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::knowledge::{Coverage, Knowledge};
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
@@ -266,11 +267,9 @@ fn rollback_image_is_kept() {
         vec![Kept { version: 1, revision: 1, author: node(1), written_ms: 0, ended: Ended::Completed, spec }];
     let id = service.id;
 
-    for (verdict, wanted) in [
-        (Verdict::Progressing, BTreeSet::from([image(), before])),
-        (Verdict::RollbackCompleted, BTreeSet::from([before])),
-        (Verdict::Completed, BTreeSet::from([image()])),
-    ] {
+    for (verdict, wanted) in
+        [(Verdict::Progressing, BTreeSet::from([image(), before])), (Verdict::Completed, BTreeSet::from([image()]))]
+    {
         let rollout = RolloutView {
             verdict,
             task: None,
@@ -445,7 +444,7 @@ fn losing_and_revoked_writes_keep_their_images() {
         dot: Dot { actor: Actor { node: node(2), epoch: 1 }, counter: 1 },
         author: node(2),
         stamp: Stamp { wall_ms: 1, logical: 0 },
-        value: Some(extension::encode(&lost)),
+        value: Some(extension::encode(&StoredService::from(&lost))),
     };
 
     views.revoked_writes = vec![Conflict { key: Key::service(&lost.spec.name), versions: vec![write] }];
@@ -574,7 +573,7 @@ fn change_needs(views: &mut Views, (kind, number, value): (u8, u8, u8)) {
         dot: Dot { actor: Actor { node: node(1), epoch: 1 }, counter: 1 },
         author: node(1),
         stamp: Stamp { wall_ms: 0, logical: 0 },
-        value: Some(extension::encode(&service)),
+        value: Some(extension::encode(&StoredService::from(&service))),
     };
     let lost = Vec::from_iter(
         (value < 192).then(|| Conflict { key: Key::service(&service.spec.name), versions: vec![write] }),

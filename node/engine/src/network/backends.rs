@@ -74,7 +74,7 @@ impl PortTracker {
         for (outside, claims) in &views.ports {
             let Some(claim) = local_holder(own, views, claims) else { continue };
             let Some(service) = services.get(&claim.service) else { continue };
-            if views.effective(service).1.container.host_network {
+            if service.spec.task.container.host_network {
                 continue;
             }
 

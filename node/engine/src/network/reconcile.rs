@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4};
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::plan::routes::Routes;
+use shoal_cluster::plan::virtual_addresses::Claim;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_dns::DnsServer;
 use shoal_mesh::transport::Transport;
@@ -171,9 +171,11 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
 
 /// Returns `false` if [`Views::virtual_addresses`] is the same for both views. Most updates of services keep them.
 fn may_change_virtual_addresses(before: &Views, now: &Views) -> bool {
-    let claim = |service: &Service| (service.id, service.created_ms, service.spec.endpoint.mode);
     before.blocks != now.blocks
-        || now.services.changes(&before.services).any(|change| change.before.map(claim) != change.after.map(claim))
+        || now
+            .services
+            .changes(&before.services)
+            .any(|change| change.before.and_then(Claim::of) != change.after.and_then(Claim::of))
 }
 
 /// Returns the peers whose connections must be closed, along with all requests on them.

@@ -46,7 +46,6 @@ pub fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         reserved_before: None,
         kept_secrets: Default::default(),
         keeps_restrictions: false,
-        failed_labels: None,
         changes: Default::default(),
         spec,
     }

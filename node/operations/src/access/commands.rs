@@ -146,10 +146,10 @@ fn check_name_creatable(
 
 /// Docker's `stack deploy --prune` removes first. Without this check, a renamed service would stay down.
 fn check_removal(ownership: &Ownership<'_>, service: &Service) -> Checked {
-    let spec = ownership.views.in_force(service);
+    let spec = &service.spec;
     check_name_creatable(ownership, "service", spec.name.as_str(), &spec.labels)?;
 
-    match privileges::of(ownership, &canonical(&spec)).first() {
+    match privileges::of(ownership, &canonical(spec)).first() {
         Some(privilege) => deny_removal("service", spec.name.as_str(), &privilege.what),
         None => Ok(()),
     }
@@ -189,14 +189,14 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
     check_own(ownership, "service", name, &spec.labels)?;
 
     let verdict = ownership.views.verdict(&service.id);
-    let before = service.in_force(verdict.is_back());
-    let after = with_assigned_ports(spec, &before);
-    check_privileges(ownership, Some(&before), &after)?;
+    let before = &service.spec;
+    let after = with_assigned_ports(spec, before);
+    check_privileges(ownership, Some(before), &after)?;
 
-    if let Some(reason) = privileges::reason_for_lock(&before)
-        && let Some(part) = meaning::difference(&before, &after)
+    if let Some(reason) = privileges::reason_for_lock(before)
+        && let Some(part) = meaning::difference(before, &after)
     {
-        let part = meaning::difference(&canonical(&before), &canonical(&after)).unwrap_or(part);
+        let part = meaning::difference(&canonical(before), &canonical(&after)).unwrap_or(part);
         return deny(format!(
             "the deploy role cannot change the {part} of service {name}, which reaches the host through \
              {reason:.300}: undo the change, or ask an administrator to deploy it"
@@ -205,7 +205,7 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
 
     // An update that fails on purpose returns to the last complete version, which an administrator may be replacing.
     if service.in_use(verdict).count() > 1 {
-        let allowed = privileges::of(ownership, &canonical(&before));
+        let allowed = privileges::of(ownership, &canonical(before));
         let restored = privileges::of(ownership, &canonical(&service.last_working(verdict)));
         if let Some(lost) = restored.difference(&allowed).next() {
             return deny(format!(
@@ -278,9 +278,8 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
     let if_failed = if is_unfinished { service.rollback_target(to, Verdict::RolledBack, None) } else { None };
 
     let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
-    let in_force = ownership.views.in_force(service);
     targets.try_for_each(|mut kept| {
-        kept.spec.keep_restrictions(&in_force, &[]);
+        kept.spec.keep_restrictions(&service.spec, &[]);
         check_spec(ownership, Some(service), &kept.spec)
     })
 }
@@ -289,7 +288,7 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
     check_stack(ownership, deployment)?;
     let Views { deployments, encrypted, services, secrets, .. } = ownership.views;
     let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
-    let in_force = services.iter().map(|service| ownership.views.in_force(service));
+    let in_force = services.iter().map(|service| &service.spec);
     let StackRollback { changes, .. } = StackRollback::new(changes, in_force, secrets);
 
     // The services can refer to objects that the same rollback restores.
@@ -317,8 +316,8 @@ fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> C
             own_service(&restored, &service.id)?;
         }
 
-        let in_force = current.map(|service| views.in_force(service));
-        match undo.reversal(in_force.as_deref(), false) {
+        let in_force = current.map(|service| &service.spec);
+        match undo.reversal(in_force, false) {
             Reversal::Create(spec) | Reversal::Update(spec) => check_spec(&restored, current, &spec)?,
             Reversal::Remove => current.map_or(Ok(()), |service| check_removal(&restored, service))?,
             Reversal::SkipJob | Reversal::Obsolete | Reversal::ChangedSince => {}

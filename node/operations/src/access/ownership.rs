@@ -41,7 +41,7 @@ impl<'a> Ownership<'a> {
             if ownership.has_object(&service.spec.labels) {
                 ownership.locked.extend(specs.filter(|spec| privileges::is_locked(spec)));
             } else {
-                ownership.outside.extend(specs.chain([&service.spec]));
+                ownership.outside.extend(specs);
             }
         }
         ownership

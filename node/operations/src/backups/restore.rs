@@ -308,8 +308,8 @@ fn companions(views: &Views, service: &Service, name: &VolumeName) -> Vec<(Volum
 }
 
 fn is_suitable(views: &Views, service: &Service, node: &NodeId) -> bool {
-    let spec = views.in_force(service);
-    views.inputs.nodes.iter().any(|input| input.id == *node && can_run(input, &spec))
+    let spec = &service.spec;
+    views.inputs.nodes.iter().any(|input| input.id == *node && can_run(input, spec))
 }
 
 pub(super) fn can_run(node: &NodeInput, spec: &ServiceSpec) -> bool {

@@ -102,7 +102,7 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
 
 /// Returns the named and anonymous volumes of a slot whose node is not up. Homes have no backups, and are left out.
 pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeName> {
-    let (_, task) = views.effective(service);
+    let task = &service.spec.task;
     let mut claims = views.claims().of_slot(service, task, slot);
     claims.retain(|(name, node)| views.volumes.contains_key(name) && !is_up(views, node));
     claims.into_iter().map(|(name, _)| name).collect()

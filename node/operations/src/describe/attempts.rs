@@ -24,7 +24,7 @@ pub fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) -> Option
     let past = views.attempts.get(&(service.id, slot))?;
     Some(match past.next {
         Next::Another => {
-            let delay = views.effective(service).1.restart.delay(past.in_a_row);
+            let delay = service.spec.task.restart.delay(past.in_a_row);
             let left = delay.saturating_sub(Duration::from_millis(now_ms.saturating_sub(past.since_ms)));
             let last = last_of(views, (service.id, slot), past);
             let did = if last.is_some_and(|last| last.state == TaskState::Complete) { "ended" } else { "failed" };

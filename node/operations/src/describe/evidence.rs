@@ -11,12 +11,12 @@ use super::advice::{Change, Edit};
 /// Returns `true` if a service runs, but has no health check, published port or route.
 pub fn is_unchecked(views: &Views, service: &Service) -> bool {
     let runs = views.tasks_of(&service.id).iter().any(|task| task.reachable && task.report.state == TaskState::Running);
-    runs && !service.spec.mode.is_job() && !has_health_check(views, service) && !has_clients(views, service)
+    runs && !service.spec.mode.is_job() && !has_health_check(views, service) && !has_clients(service)
 }
 
 /// Returns `true` if a service has a health check of its own, or if one of its tasks runs the check of its image.
 pub fn has_health_check(views: &Views, service: &Service) -> bool {
-    if names_check(views.effective(service).1) {
+    if names_check(&service.spec.task) {
         return true;
     }
 
@@ -30,8 +30,8 @@ pub(crate) fn names_check(task: &TaskSpec) -> bool {
 }
 
 /// Returns `true` if a service has a published port or an HTTPS route.
-pub(crate) fn has_clients(views: &Views, service: &Service) -> bool {
-    let spec = views.in_force(service);
+pub(crate) fn has_clients(service: &Service) -> bool {
+    let spec = &service.spec;
     service.https_claims().next().is_some() || spec.endpoint.ports.iter().any(|port| port.outside().is_some())
 }
 

@@ -90,7 +90,7 @@ pub fn describe_obstacles(views: &Views, service: &Service, obstacles: &Obstacle
     if let Some(VolumeAffinity::At { volume, node }) = views.volume_affinities.get(&service.id) {
         parts.push(format!("needs {} on node {}", Data::of(views, service, volume), node_name(views, node)));
     }
-    obstacles.constraints.retain(|(text, _)| is_written(views, service, text));
+    obstacles.constraints.retain(|(text, _)| is_written(service, text));
     if obstacles != (Obstacles { nodes: obstacles.nodes, ..Obstacles::default() }) || obstacles.nodes == 0 {
         parts.push(obstacles.to_string());
     } else if parts.is_empty() {
@@ -117,8 +117,8 @@ fn describe_reservations(task: Reserved, node: Reserved) -> Vec<String> {
 }
 
 /// Returns `true` if a user has written this constraint.
-pub(crate) fn is_written(views: &Views, service: &Service, constraint: &str) -> bool {
-    let spec = views.in_force(service);
+pub(crate) fn is_written(service: &Service, constraint: &str) -> bool {
+    let spec = &service.spec;
     spec.placement.constraints.iter().any(|written| written.to_string() == constraint)
 }
 

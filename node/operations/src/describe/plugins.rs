@@ -42,7 +42,7 @@ pub fn volumes(views: &Views) -> BTreeMap<VolumeName, VolumeDriver> {
 /// Explains that a service cannot be placed because nodes lack one of its plugins. Only the nodes that could otherwise
 /// run the service are considered.
 pub fn waits_for(views: &Views, service: &Service) -> Option<String> {
-    let (_, task) = views.effective(service);
+    let task = &service.spec.task;
     task.container.volume_drivers.values().find_map(|driver| {
         let plugin = driver.plugin();
         let input = views.inputs.services.iter().find(|input| input.id == service.id)?;

@@ -61,7 +61,7 @@ fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {
 
 /// Describes the ports that a service requests but another service holds.
 pub fn waits_for(views: &Views, service: &Service) -> Option<String> {
-    let spec = views.in_force(service);
+    let spec = &service.spec;
     let others = spec.endpoint.ports.iter().filter_map(|port| {
         let outside = port.outside()?;
         let other = holder(views, outside).filter(|_| !is_held(views, outside, service))?;

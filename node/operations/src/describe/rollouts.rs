@@ -82,7 +82,9 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     }
     let rejection = match view.canary.map(|canary| canary.phase) {
         Some(Phase::Rejected(comparison)) => format!(" after the canary was rejected ({})", rates(&comparison)),
-        _ if view.verdict.is_back() && !views.inputs.nodes.iter().any(|node| node.suits(&service.spec)) => {
+        _ if let Some(failed) = service.failed_update()
+            && !views.inputs.nodes.iter().any(|node| node.suits(&failed.spec)) =>
+        {
             " (no node meets the constraints or the platform of the update)".to_owned()
         }
         _ => String::new(),

@@ -85,7 +85,7 @@ impl Tie {
         }
 
         let mut all = Vec::new();
-        for (name, node) in views.claims().of_slot(service, views.effective(service).1, slot) {
+        for (name, node) in views.claims().of_slot(service, &service.spec.task, slot) {
             all.push((Data::of(views, service, &name), name, node));
         }
         all.sort();
@@ -216,7 +216,7 @@ pub fn after_upgrade(views: &Views) -> Vec<String> {
 
     for service in views.services.iter().filter(|service| service.spec.stays_with_data()) {
         let mut paths = BTreeSet::new();
-        for (_, class) in views.effective(service).1.container.classified() {
+        for (_, class) in service.spec.task.container.classified() {
             if let MountClass::HostPath(path) = class {
                 paths.insert(escape::line(path));
             }

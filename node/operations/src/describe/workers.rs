@@ -17,13 +17,13 @@ const SCHEDULE_DELAY_MS: u64 = 30_000;
 /// The task's node has already marked the exit if the task showed any sign of a server.
 pub fn exits_on_purpose(views: &Views, service: &Service, slot: u32) -> bool {
     let Some(last) = last_exit(views, (service.id, slot)) else { return false };
-    if last.report.outcome() != TaskState::Complete || evidence::has_clients(views, service) {
+    if last.report.outcome() != TaskState::Complete || evidence::has_clients(service) {
         return false;
     }
 
     let symptoms = views.symptoms.get(&last.node);
     let is_at_once = symptoms.is_some_and(|symptoms| symptoms.contains_key(&Symptom::ExitsAtOnce(service.id)));
-    !is_at_once || views.effective(service).1.restart.delay_ms >= SCHEDULE_DELAY_MS
+    !is_at_once || service.spec.task.restart.delay_ms >= SCHEDULE_DELAY_MS
 }
 
 /// Returns the task whose exit has caused the last restart of a slot.

@@ -161,7 +161,7 @@ impl Causes<'_> {
             }
         }
 
-        let (_, spec) = views.effective(service);
+        let spec = &service.spec.task;
         let tied_to = self.only_eligible(service);
         let mut found = None;
         for slot in tasks::numbers(views, service).into_iter().filter(|slot| !running.contains(slot)) {
@@ -208,6 +208,6 @@ fn is_ruled_out(views: &Views, service: &Service, id: &NodeId) -> bool {
         active: true,
     };
 
-    let spec = views.in_force(service);
+    let spec = &service.spec;
     !spec.placement.constraints.iter().all(|constraint| node.meets(constraint))
 }

@@ -81,17 +81,17 @@ pub(super) fn is_still_closed(views: &Views, service: &Service, now_ms: u64) -> 
         && not_listening(views, service, now_ms + SLOW_START_GRACE_MS + 1).is_some()
 }
 
-fn entrances(views: &Views, service: &Service) -> Vec<Entrance> {
+fn entrances(service: &Service) -> Vec<Entrance> {
     let mut entrances: Vec<_> =
         service.https_claims().map(|(route, target, _)| Entrance::Route(route, target)).collect();
 
-    let spec = views.in_force(service);
+    let spec = &service.spec;
     entrances.extend(spec.endpoint.steady_ports().into_iter().cloned().map(Entrance::Published));
     entrances
 }
 
 fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Problem> {
-    let entrances = entrances(views, service);
+    let entrances = entrances(service);
     let Some(first) = entrances.first() else { return on_loopback(views, service, now_ms) };
     if let Some(found) = completed(views, service, first) {
         return Some(found);
@@ -104,11 +104,11 @@ fn not_listening(views: &Views, service: &Service, now_ms: u64) -> Option<Proble
 
 /// Returns `true` if more than one port is closed. An alert for an unused port must not hide the port that matters.
 pub(super) fn has_several_closed_ports(views: &Views, service: &Service, now_ms: u64) -> bool {
-    closed_ports(views, service, &entrances(views, service), now_ms).len() > 1
+    closed_ports(views, service, &entrances(service), now_ms).len() > 1
 }
 
 fn closed_ports<'a>(views: &'a Views, service: &Service, entrances: &'a [Entrance], now_ms: u64) -> Vec<Closed<'a>> {
-    let (revision, _) = views.effective(service);
+    let revision = service.revision;
     let running =
         views.tasks_of(&service.id).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
     let running: Vec<_> = running.filter_map(|task| Some((task, views.listening.get(&task.report.id)?))).collect();

@@ -31,7 +31,7 @@ fn failed_reload(views: &Views, service: &Service) -> Option<Problem> {
 }
 
 fn missing_file(views: &Views, service: &Service) -> Option<Problem> {
-    let (_, task) = views.effective(service);
+    let task = &service.spec.task;
     // The contents of an object that is listed are still on their way.
     let file = task.container.files.iter().find(|file| {
         !views.encrypted.has_mounted(task, &file.id) && !views.data(file.kind).values().any(|data| data.id == file.id)
@@ -58,7 +58,7 @@ fn missing_file(views: &Views, service: &Service) -> Option<Problem> {
 }
 
 fn missing_network(views: &Views, service: &Service) -> Option<Problem> {
-    let spec = views.in_force(service);
+    let spec = &service.spec;
     let mut networks = spec.networks.iter().map(|attachment| &attachment.network);
     let network = networks.find(|network| network.as_str() != BUILT_IN && !views.networks.contains_key(network))?;
 
@@ -74,10 +74,9 @@ fn missing_network(views: &Views, service: &Service) -> Option<Problem> {
 fn outdated_secrets(views: &Views, service: &Service) -> Option<Problem> {
     let name = service.spec.name.as_str();
     let verdict = views.verdict(&service.id);
-    let (revision, wanted) = views.effective(service);
 
     // No update that is under way helps if new tasks would get the replaced contents too.
-    let unwanted = replaced_secrets(views, wanted);
+    let unwanted = replaced_secrets(views, &service.spec.task);
     if unwanted.is_empty() && (service.spec.mode.is_job() || is_progressing(views, service)) {
         return None;
     }
@@ -90,9 +89,8 @@ fn outdated_secrets(views: &Views, service: &Service) -> Option<Problem> {
         }
 
         // Tasks that reload their files have one revision for all contents, and follow the wanted spec.
-        let own = service.spec_of(task.report.revision).map(|spec| &spec.task);
-        let spec = if task.report.revision == revision { Some(wanted) } else { own };
-        let replaced = spec.map_or_default(|spec| replaced_secrets(views, spec));
+        let spec = service.spec_of(task.report.revision);
+        let replaced = spec.map_or_default(|spec| replaced_secrets(views, &spec.task));
         count += usize::from(!replaced.is_empty());
         secrets.extend(replaced);
     }

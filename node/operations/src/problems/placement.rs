@@ -73,7 +73,7 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
     } else if obstacles.platform + obstacles.avoided + obstacles.ports + obstacles.crowded > 0 {
         None
     } else {
-        let written = obstacles.constraints.iter().filter(|(text, _)| pending::is_written(views, service, text));
+        let written = obstacles.constraints.iter().filter(|(text, _)| pending::is_written(service, text));
         let (constraint, _) = written.max_by_key(|(_, nodes)| *nodes)?;
         let change = Change::remove_constraint(&service.spec, constraint);
         Some(Fix::change("Add or label a node that meets the constraint, or remove the constraint", change))

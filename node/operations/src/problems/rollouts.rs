@@ -58,7 +58,8 @@ fn cause(views: &Views, service: &Service, rollout: &RolloutView) -> String {
     let reported = views.tasks_of(&service.id);
     let mut failed = reported.iter().filter(|task| task.report.state == TaskState::Failed);
     let named = reported.iter().find(|task| Some(task.report.id) == rollout.task);
-    let task = named.or_else(|| failed.find(|task| task.report.revision == service.revision));
+    let revision = service.failed_update().map_or(service.revision, |update| update.revision);
+    let task = named.or_else(|| failed.find(|task| task.report.revision == revision));
 
     let is_rejected = rollout.canary.is_some_and(|canary| matches!(canary.phase, Phase::Rejected(_)));
     match task.and_then(|task| tasks::error_of(views, task)) {

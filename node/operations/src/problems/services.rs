@@ -66,7 +66,7 @@ fn is_in_crash_loop(views: &Views, service: &Service, task: &TaskView, now_ms: u
     let report = &task.report;
     attempts::exits_quickly(views, (service.id, report.slot))
         && now_ms.abs_diff(report.since_ms) < STABLE_MS
-        && report.revision == views.effective(service).0
+        && report.revision == service.revision
         && !workers::exits_on_purpose(views, service, report.slot)
 }
 
@@ -80,7 +80,7 @@ fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64
         return false;
     }
 
-    let (_, spec) = views.effective(service);
+    let spec = &service.spec.task;
     let start_period_ms = spec.health.as_ref().and_then(|check| check.start_period_ms).unwrap_or(0);
     let mut allowed_ms = START_MS_MAX.saturating_add(start_period_ms);
     if is_worker && let Some(past) = past {

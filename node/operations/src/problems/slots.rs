@@ -43,7 +43,7 @@ pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &S
 
 /// Returns the slot's last task of the current revision that has exited by itself.
 pub(super) fn last_exit<'a>(views: &'a Views, service: &Service, slot: u32) -> Option<&'a TaskView> {
-    let (revision, _) = views.effective(service);
+    let revision = service.revision;
     views.tasks_of(&service.id).iter().find(|task| {
         let report = &task.report;
         report.slot == slot
@@ -72,7 +72,7 @@ fn is_overdue(views: &Views, service: &Service, slot: u32) -> bool {
 
 /// Returns the fix for a slot whose task is overdue.
 pub(super) fn longer_start_period(views: &Views, service: &Service, slot: u32) -> Fix {
-    let check = views.effective(service).1.health.as_ref();
+    let check = service.spec.task.health.as_ref();
     let current_ms = check.and_then(|check| check.start_period_ms).unwrap_or(0);
     let period = format!("{}m", (2 * current_ms.div_ceil(60_000)).max(START_PERIOD_MINUTES));
 
@@ -144,7 +144,7 @@ pub(super) fn reached_limit(views: &Views, service: &Service, node: &NodeId) -> 
     if reporters(views, Symptom::NodeFull(service.id)).any(|(reporter, _)| reporter == node) {
         return None;
     }
-    views.effective(service).1.limits.memory_bytes
+    service.spec.task.limits.memory_bytes
 }
 
 pub(super) fn more_memory(views: &Views, service: &Service, node: &NodeId) -> Fix {

@@ -351,8 +351,10 @@ fn with_replaced(kind: DataKind, verdict: Verdict) -> Views {
     let revision = web.revision;
     let spec = web.spec.clone();
     web.history = vec![Kept { version: 1, revision, author: node(1), written_ms: 1, ended: Ended::Completed, spec }];
-    web.spec.task.container.pins = vec![Pin { content: version(2), replaces_tasks: true }];
-    web.revision += 1;
+    if !verdict.is_back() {
+        web.spec.task.container.pins = vec![Pin { content: version(2), replaces_tasks: true }];
+        web.revision += 1;
+    }
     views
 }
 

@@ -68,7 +68,7 @@ impl TaskFailures {
     pub(super) fn symptoms(&mut self, views: &Views, now_ms: u64) -> Symptoms {
         self.slots.retain(|(id, slot, revision), _| {
             let service = views.service(id);
-            let is_current = service.is_some_and(|service| views.effective(service).0 == *revision);
+            let is_current = service.is_some_and(|service| service.revision == *revision);
             is_current && views.assignments.get(&(*id, *slot)) == Some(&self.own)
         });
 

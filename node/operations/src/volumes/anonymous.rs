@@ -68,7 +68,7 @@ pub(crate) fn replacement(views: &Views, name: &VolumeName) -> Option<VolumeName
     let (owner, slot) = anonymous::owner(name)?;
     let service = views.services.named(owner.as_str())?;
     let current = successor(views, name).unwrap_or_else(|| name.clone());
-    let found = views.claims().heir(service, views.effective(service).1, slot, &current).unwrap_or(current);
+    let found = views.claims().heir(service, &service.spec.task, slot, &current).unwrap_or(current);
     (found != *name && views.volumes.contains_key(&found)).then_some(found)
 }
 

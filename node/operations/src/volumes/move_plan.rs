@@ -37,7 +37,7 @@ impl MovePlan {
 
         let mut slots = BTreeSet::new();
         for service in views.services.iter().filter(|service| service.spec.mode == Mode::Replicated) {
-            let (_, task) = views.effective(service);
+            let task = &service.spec.task;
             let moves = |slot: &u32| {
                 views.claims().of_slot(service, task, *slot).iter().any(|(name, _)| volumes.contains_key(name))
             };
@@ -64,7 +64,7 @@ impl MovePlan {
 
     /// Returns the bind mount sources and devices that the services need on the destination.
     pub(super) fn host_paths(&self, views: &Views) -> BTreeSet<String> {
-        let tasks = self.services(views).map(|service| views.effective(service).1);
+        let tasks = self.services(views).map(|service| &service.spec.task);
         tasks.flat_map(executor::host_paths).map(|path| path.display().to_string()).collect()
     }
 
@@ -129,11 +129,11 @@ impl MovePlan {
             return Some(format!("job {name} is running: wait until it has finished"));
         }
 
-        let spec = views.in_force(service);
+        let spec = &service.spec;
         if let Some(constraint) = spec.placement.constraints.iter().find(|constraint| !node.meets(constraint)) {
             return Some(format!(
                 "{to} does not meet the constraint {constraint} of service {name}: choose another node, or {}",
-                Change::remove_constraint(&spec, &constraint.to_string())
+                Change::remove_constraint(spec, &constraint.to_string())
             ));
         }
         if !node.runs(&spec.platforms()) {

@@ -62,16 +62,16 @@ struct Driver {
 }
 
 /// Returns the names of a service's networks.
-pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
-    match views.in_force(service).networks.as_slice() {
+pub(crate) fn names(service: &Service) -> Vec<String> {
+    match service.spec.networks.as_slice() {
         [] => vec![BUILT_IN.to_owned()],
         networks => networks.iter().map(|attachment| attachment.network.to_string()).collect(),
     }
 }
 
 /// Returns the names of a task's networks.
-fn names_of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<String> {
-    if service.is_on_host_network(task.report.revision) { vec![HOST.to_owned()] } else { names(views, service) }
+fn names_of_task(service: &Service, task: &TaskView) -> Vec<String> {
+    if service.is_on_host_network(task.report.revision) { vec![HOST.to_owned()] } else { names(service) }
 }
 
 /// Returns `false` if a task is on the host network, where its overlay addresses are unused.
@@ -93,7 +93,7 @@ pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<
 
     let has_addresses = !service.is_on_host_network(task.report.revision);
     let addresses = has_addresses.then(|| [with_prefix(views, task.report.addresses)]);
-    let networks = names_of_task(views, service, task).into_iter().filter_map(|name| swarm_network(views, name));
+    let networks = names_of_task(service, task).into_iter().filter_map(|name| swarm_network(views, name));
     networks.map(|network| TaskAttachment { network, addresses: addresses.clone() }).collect()
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn of_container(views: &Views, task: &TaskView) -> BTreeMap<String, E
     }
 
     let mut endpoints = BTreeMap::new();
-    for name in names_of_task(views, service, task) {
+    for name in names_of_task(service, task) {
         let network_id = networks::id_of(views, &name).unwrap_or_default();
         endpoints.insert(name, EndpointSettings { network_id, addresses: addresses.clone(), ..Default::default() });
     }
@@ -145,7 +145,7 @@ pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> BTree
     let mut containers = BTreeMap::new();
     for task in views.tasks.iter().filter(|task| task.node == node && !task.report.state.is_final()) {
         if let Some(service) = lookup::service_of(views, task)
-            && names_of_task(views, service, task).iter().any(|name| name == network)
+            && names_of_task(service, task).iter().any(|name| name == network)
         {
             containers.insert(task.report.id.to_string(), endpoint(views, task));
         }

@@ -21,8 +21,8 @@ pub(crate) fn id() -> String {
 }
 
 /// Returns `true` if new tasks of a service use the host network.
-pub(crate) fn is_used_by(views: &Views, service: &Service) -> bool {
-    views.effective(service).1.container.host_network
+pub(crate) fn is_used_by(service: &Service) -> bool {
+    service.spec.task.container.host_network
 }
 
 /// Returns the network in Docker's format.

@@ -62,15 +62,14 @@ pub(super) async fn inspect(
 fn services_on<'a>(views: &'a Views, network: &'a Network) -> impl Iterator<Item = &'a Service> {
     views.services.iter().filter(move |service| {
         if network.ingress == Some(true) {
-            return !ingress_ports(views, service).is_empty();
+            return !ingress_ports(service).is_empty();
         }
-        !host_network::is_used_by(views, service)
-            && attachments::names(views, service).iter().any(|on| on == name(network))
+        !host_network::is_used_by(service) && attachments::names(service).iter().any(|on| on == name(network))
     })
 }
 
-fn ingress_ports(views: &Views, service: &Service) -> Vec<Port> {
-    let spec = views.in_force(service);
+fn ingress_ports(service: &Service) -> Vec<Port> {
+    let spec = &service.spec;
     spec.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Ingress).cloned().collect()
 }
 
@@ -81,7 +80,7 @@ fn services(views: &Views, network: &Network) -> BTreeMap<String, ServiceInfo> {
 
     let mut services = BTreeMap::new();
     for service in attached {
-        let ports = if network.ingress == Some(true) { ingress_ports(views, service) } else { Vec::new() };
+        let ports = if network.ingress == Some(true) { ingress_ports(service) } else { Vec::new() };
         let tasks = views.tasks_of(&service.id).iter();
         let running = tasks.filter(|task| task.reachable && task.report.state == TaskState::Running);
 

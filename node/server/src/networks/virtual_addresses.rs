@@ -35,7 +35,7 @@ impl VirtualAddresses {
 
     /// Returns a service's virtual address in CIDR notation, once for each of its networks.
     pub(crate) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
-        if host_network::is_used_by(views, service) {
+        if host_network::is_used_by(service) {
             return None;
         }
 
@@ -44,7 +44,7 @@ impl VirtualAddresses {
             network_id: id_of(views, network),
             addr: Some(address.clone()),
         };
-        Some(attachments::names(views, service).iter().map(on).collect())
+        Some(attachments::names(service).iter().map(on).collect())
     }
 }
 

@@ -148,7 +148,7 @@ fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
 /// the volume's directory is missing.
 fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
     let mut notes = vec![String::new()];
-    for (volume, _) in views.claims().of_slot(service, views.effective(service).1, slot) {
+    for (volume, _) in views.claims().of_slot(service, &service.spec.task, slot) {
         let conditions = views.volumes.get(&volume).and_then(|holder| views.conditions.get(holder));
         if conditions.into_iter().flatten().any(|condition| condition.blocks.contains(&service.id)) {
             notes.push(backups::age_of_volume(views, &volume, now_ms()));

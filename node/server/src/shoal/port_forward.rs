@@ -83,7 +83,7 @@ fn addresses(views: &Views, own: NodeId, service: &Service) -> Vec<IpAddr> {
     for task in tasks.into_iter().take(TASKS_MAX) {
         // A node can report any address for its tasks, so only addresses in its own block are used.
         let Some(block) = views.blocks.get(&task.node) else { continue };
-        if !host_network::is_used_by(views, service) {
+        if !host_network::is_used_by(service) {
             addresses.extend(task.report.addresses.iter().filter(|address| block.contains(*address)));
         } else if task.node == own {
             addresses.push(Ipv4Addr::LOCALHOST.into());

@@ -166,7 +166,7 @@ pub(super) fn outdated_warning(views: &Views, id: &ServiceId) -> Option<String> 
 pub(super) fn kept_secrets_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
     let Kept { version, spec, .. } = views.rollback_target(service, to)?;
-    let kept = views.encrypted.secrets_to_keep(views.effective(service).1, &spec.task);
+    let kept = views.encrypted.secrets_to_keep(&service.spec.task, &spec.task);
 
     let files = spec.task.container.files.iter().filter(|file| kept.contains(&file.id));
     let names = Vec::from_iter(files.map(|file| file.name.as_str())).join(", ");

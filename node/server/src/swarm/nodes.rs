@@ -168,7 +168,7 @@ fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
     let had_data_key = views.trust.certificate(node).is_none_or(|own| own.token.is_none());
 
     // After a rollback, a service uses another version than the current one.
-    let specs = views.services.iter().map(|service| views.effective(service).1);
+    let specs = views.services.iter().map(|service| &service.spec.task);
     let mounted = specs.flat_map(|task| views.encrypted.all_mounted(task));
     let in_use: Vec<_> =
         mounted.filter(|content| views.encrypted.had_key(content, node)).map(|content| content.id).collect();

@@ -28,14 +28,14 @@ pub(crate) async fn conditions(State(node): State<MonitoringAccess>) -> Json<Vec
 
 /// Returns the published ports that a service holds, in Docker's format.
 pub(crate) fn held(views: &Views, service: &Service) -> Vec<EndpointPortConfig> {
-    let spec = views.in_force(service);
+    let spec = &service.spec;
     let has = |port: &&Port| port.outside().is_some_and(|outside| is_held(views, outside, service));
     spec.endpoint.ports.iter().filter(has).map(show_port).collect()
 }
 
 /// Returns a service's host-mode ports, which Docker shows in the status of each task.
 pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
-    if !views.in_force(service).endpoint.is_on_hosts() {
+    if !service.spec.endpoint.is_on_hosts() {
         return None;
     }
 
@@ -107,7 +107,8 @@ fn added<'a>(views: &Views, spec: &'a ServiceSpec) -> Vec<&'a Port> {
         |port: &Port| (port.protocol, port.published, port.target, port.address(), port.mode == PublishMode::Host);
     if let Some(service) = views.services.named(spec.name.as_str()) {
         // After an automatic rollback, a client can send the failed spec or the restored spec.
-        for port in service.spec.endpoint.ports.iter().chain(&views.in_force(service).endpoint.ports) {
+        let failed = service.failed_update().into_iter().flat_map(|failed| &failed.spec.endpoint.ports);
+        for port in service.spec.endpoint.ports.iter().chain(failed) {
             // A client may leave out the number that the cluster has chosen.
             known.extend([key(port), key(&Port { published: 0, ..port.clone() })]);
         }

@@ -27,14 +27,14 @@ pub(super) fn keep_addresses(
     if headers.contains_key(PORT_ADDRESSES_HEADER) {
         return None;
     }
-    Some(spec.keep_port_addresses(&views.in_force(views.service(id)?))?.to_string())
+    Some(spec.keep_port_addresses(&views.service(id)?.spec)?.to_string())
 }
 
 /// Rejects a `service rollback` that cannot keep the service's restrictions.
 pub(super) fn check_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Result<(), ApiError> {
     let Some(service) = views.service(id) else { return Ok(()) };
     let Some(target) = views.rollback_target(service, to) else { return Ok(()) };
-    check_return(&target.spec, &views.in_force(service))
+    check_return(&target.spec, &service.spec)
 }
 
 /// Rejects a return to an earlier spec on the host network, where the current restrictions would not apply.
@@ -53,7 +53,7 @@ pub(super) fn check_return(earlier: &ServiceSpec, current: &ServiceSpec) -> Resu
 pub(crate) fn check_update(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
     let Some(service) = views.services.named(spec.name.as_str()) else { return Ok(()) };
     let rolls_back = spec.update.failure_action == FailureAction::Rollback || spec.labels.contains_key(CANARY_LABEL);
-    if !rolls_back || !views.in_force(service).escapes_restrictions_of(spec) {
+    if !rolls_back || !service.spec.escapes_restrictions_of(spec) {
         return Ok(());
     }
     Err(ApiError::Conflict(format!(

@@ -41,8 +41,9 @@ pub(crate) async fn history(
         spec: params.flag("specs").then(|| answer(&cluster, &show(spec)).ok()).flatten().map(|Json(spec)| spec),
     };
 
-    let current = past(service.version, service.updated_ms, &service.author, &service.requested(), state);
-    let earlier = service.history.iter().map(|kept| {
+    let written = service.failed_update().map_or(&service.spec, |failed| &failed.spec);
+    let current = past(service.version, service.updated_ms, &service.author, written, state);
+    let earlier = service.earlier_versions().iter().map(|kept| {
         let ended = match kept.ended {
             Ended::Completed => "completed",
             Ended::Replaced => "replaced",

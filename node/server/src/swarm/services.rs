@@ -30,7 +30,7 @@ use shoal_sys::random::random;
 
 use super::spec::{
     KnownObjects, accept, answer, answer_each, check_effects, check_placeholders, hide_defaults, label_warnings,
-    mode_word, show, show_template_of, with_network_ids, without_effect,
+    mode_word, show, with_network_ids, without_effect,
 };
 use super::{conflicts, data_versions, local_volumes, ports, protection, schedules, volume_owners};
 use crate::http::audit;
@@ -72,7 +72,8 @@ pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -
 
 /// Returns the spec before the last write. A write that changed nothing has no history entry, so its spec is reused.
 fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
-    let has_entry = service.history.first().is_some_and(|kept| kept.version.saturating_add(1) == service.version);
+    let has_entry =
+        service.earlier_versions().first().is_some_and(|kept| kept.version.saturating_add(1) == service.version);
     let last = if has_entry { service.rollback_target(None, Verdict::Completed, None) } else { None };
     let stored = last.as_ref().map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?;
     let written = show(stored);
@@ -324,14 +325,11 @@ pub(crate) async fn remove(
 }
 
 fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_defaults: bool) -> DockerService {
-    // After a rollback, show the earlier spec that the tasks actually run.
-    let (_, task) = views.effective(service);
-    let endpoint = views.in_force(service).into_owned().endpoint;
-    let mut spec = show(&ServiceSpec { endpoint, ..service.spec.clone() });
-    let mut template = show_template_of(views, service, task);
-    with_network_ids(views, &mut template);
-    let written = spec.clone();
-    spec.task_template = Some(template);
+    let written = show(&service.spec);
+    let mut spec = written.clone();
+    if let Some(template) = &mut spec.task_template {
+        with_network_ids(views, template);
+    }
     if !with_defaults {
         hide_defaults(&mut spec, &written, &service.spec.verbatim);
     }

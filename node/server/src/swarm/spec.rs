@@ -37,7 +37,7 @@ pub(crate) use generic::of_node as generic_resources_of;
 pub(crate) use ineffective::check_effects;
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
-pub(crate) use show::{show, show_spec_of_task, show_template_of};
+pub(crate) use show::{show, show_spec_of_task};
 pub(crate) use templates::check_placeholders;
 pub(crate) use uses::{KnownObjects, show_port, with_network_ids};
 pub(crate) use warnings::{label_warnings, without_effect};

@@ -61,7 +61,7 @@ pub(crate) async fn outdated(
 
     let mut files = Vec::new();
     for service in views.services.iter().filter(|service| service.spec.is_in_stack(&stack)) {
-        let (_, task) = views.effective(service);
+        let task = &service.spec.task;
         for file in views.encrypted.outdated(task) {
             let name = file.name.to_string();
             files.push(OutdatedFile { service_id: service.id.to_string(), kind: file.kind, name });
@@ -96,7 +96,7 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let changes = views.deployments.with_repeated(&deployment);
     let reversible =
         views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
-    let in_force = views.services.iter().map(|service| views.in_force(service));
+    let in_force = views.services.iter().map(|service| &service.spec);
     let rollback = StackRollback::new(reversible, in_force, &views.secrets);
 
     let mut warnings = replaced_since(views, &changes);
@@ -172,11 +172,11 @@ fn step(views: &Views, undo: &Undo) -> Result<RollbackStep, ApiError> {
 
 fn service_step(views: &Views, undo: &Undo, name: &Name) -> Result<RollbackStep, ApiError> {
     let service = views.services.named(name.as_str());
-    let current = service.map(|service| views.in_force(service));
+    let current = service.map(|service| &service.spec);
     let tasks = service.map_or_default(|service| views.tasks_of(&service.id));
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
-    let reversal = undo.reversal(current.as_deref(), TaskState::have_completed(&states));
-    if let (Reversal::Update(earlier), Some(current)) = (&reversal, &current) {
+    let reversal = undo.reversal(current, TaskState::have_completed(&states));
+    if let (Reversal::Update(earlier), Some(current)) = (&reversal, current) {
         super::protection::check_return(earlier, current)?;
     }
     let runs_tasks = matches!(&reversal, Reversal::Create(spec) | Reversal::Update(spec) if !spec.mode.is_job());

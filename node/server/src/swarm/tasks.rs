@@ -271,8 +271,7 @@ impl TaskFilter {
 
     fn revision(&self, views: &Views, revision: u64, service: Option<&Service>) -> bool {
         // While a rollout is paused, every running revision counts as up to date.
-        let is_current =
-            |service: &Service| views.verdict(&service.id).is_paused() || views.effective(service).0 == revision;
+        let is_current = |service: &Service| views.verdict(&service.id).is_paused() || service.revision == revision;
         self.up_to_date.is_none_or(|filter| filter == service.is_some_and(is_current))
     }
 
@@ -396,7 +395,7 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
         created_at: Some(rfc3339(created_ms)),
         updated_at: Some(rfc3339(report.since_ms)),
         labels: Some(label(END_LABEL, report.end()).chain(label(CONDITION_LABEL, condition_of(views, task))).collect()),
-        spec: Some(task_spec(views, service, report.revision)),
+        spec: Some(task_spec(service, report.revision)),
         service_id: Some(report.service.to_string()),
         slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
         node_id: Some(task.node.to_string()),
@@ -416,8 +415,8 @@ fn label(name: &str, code: Option<impl Serialize>) -> impl Iterator<Item = (Stri
 }
 
 /// Returns a task's spec in Docker's format, or an empty spec if it is unknown.
-fn task_spec(views: &Views, service: Option<&Service>, revision: u64) -> DockerTaskSpec {
-    let spec = service.and_then(|service| Some(show_spec_of_task(views, service, spec_of(service, revision)?)));
+fn task_spec(service: Option<&Service>, revision: u64) -> DockerTaskSpec {
+    let spec = service.and_then(|service| Some(show_spec_of_task(service, spec_of(service, revision)?)));
     spec.unwrap_or_else(|| DockerTaskSpec {
         container_spec: Some(TaskSpecContainerSpec { image: Some(String::new()), ..Default::default() }),
         ..DockerTaskSpec::default()
@@ -473,9 +472,8 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         }
     }
 
-    let revision = |service: &Service| views.effective(service).0;
     let services = filter.existing_services(views).into_iter();
-    let services = services.filter(|service| filter.revision(views, revision(service), Some(service)));
+    let services = services.filter(|service| filter.revision(views, service.revision, Some(service)));
 
     let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
     let free = slots.filter(|(service, slot)| filter.slot(*slot) && !taken.contains(&(service.id, *slot)));
@@ -499,7 +497,7 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
         // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
         let after_earlier = earlier.iter().map(|task| after(task));
         let since = after_earlier.fold(next.created_ms.min(now_ms()), u64::max);
-        let task = pending_task(views, service, slot, next.id, since);
+        let task = pending_task(service, slot, next.id, since);
 
         // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
@@ -530,8 +528,7 @@ fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<Strin
     }
 }
 
-fn pending_task(views: &Views, service: &Service, slot: u32, id: TaskId, since_ms: u64) -> Task {
-    let (revision, task) = views.effective(service);
+fn pending_task(service: &Service, slot: u32, id: TaskId, since_ms: u64) -> Task {
     let since = rfc3339(since_ms);
     let job = service.spec.mode.is_job();
 
@@ -541,11 +538,11 @@ fn pending_task(views: &Views, service: &Service, slot: u32, id: TaskId, since_m
         created_at: Some(since.clone()),
         updated_at: Some(since.clone()),
         labels: Some(Default::default()),
-        spec: Some(show_spec_of_task(views, service, task)),
+        spec: Some(show_spec_of_task(service, &service.spec.task)),
         service_id: Some(service.id.to_string()),
         slot: slot_shown(service, slot),
         desired_state: Some(if job { DockerState::COMPLETE } else { DockerState::RUNNING }),
-        job_iteration: job.then(|| jobs::iteration(service, revision)),
+        job_iteration: job.then(|| jobs::iteration(service, service.revision)),
         ..Task::default()
     }
 }

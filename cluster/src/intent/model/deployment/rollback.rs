@@ -1,6 +1,5 @@
 //! Works out what the rollback of a deployment restores, without widening the access to any service.
 
-use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -24,7 +23,7 @@ impl StackRollback {
     /// in force of all services.
     pub fn new<'a>(
         mut changes: Vec<Undo>,
-        in_force: impl Iterator<Item = Cow<'a, ServiceSpec>>,
+        in_force: impl Iterator<Item = &'a ServiceSpec>,
         secrets: &Objects<DataSpec>,
     ) -> Self {
         let specs: BTreeMap<_, _> = in_force.map(|spec| (spec.name.clone(), spec)).collect();
@@ -39,12 +38,12 @@ impl StackRollback {
 
         // The deployment may have moved a port from one of its services to another.
         let deployed = changes.iter().filter_map(|undo| specs.get(undo.change.service()?));
-        let deployed: Vec<&ServiceSpec> = deployed.map(AsRef::as_ref).collect();
+        let deployed: Vec<&ServiceSpec> = deployed.copied().collect();
 
         let mut restrictions = Vec::new();
         for undo in &mut changes {
             let current = undo.change.service().and_then(|name| specs.get(name));
-            restrictions.extend(keep_restrictions(undo, current.map(AsRef::as_ref), &deployed));
+            restrictions.extend(keep_restrictions(undo, current.copied(), &deployed));
         }
         Self { changes, restrictions, passwords }
     }

@@ -22,7 +22,7 @@ impl Intent {
     pub(crate) fn reuse_ciphertexts(&self, current: &Service, spec: &mut ServiceSpec) -> bool {
         let mut decryptor = self.decryptor();
 
-        let mut running = core::iter::once(&current.spec).chain(self.in_use(current)).map(|running| &running.task);
+        let mut running = self.in_use(current).map(|running| &running.task);
         let same = running.find(|stored| {
             stored.force_update == spec.task.force_update
                 && decryptor.task((*stored).clone()).is_some_and(|task| task.differs_only_in_contents(&spec.task))

@@ -91,13 +91,12 @@ impl Branch {
 
         let service = &mut self.service;
         service.apply_rollback(PlanLabels::Keep);
-        let spec = service.in_force(true).into_owned();
-        self.undone = settings::differences(&service.requested(), &spec);
-        service.history = service.history_with(Ended::RolledBack, &spec);
+        if let Some(failed) = service.failed_update() {
+            self.undone = settings::differences(&failed.spec, &service.spec);
+        }
+        service.history = service.history_with(Ended::RolledBack, &service.spec);
         service.version = service.version.saturating_add(1);
-        service.revision = spec.task.revision();
-        service.spec = spec;
-        service.failed_labels = None;
+        service.revision = service.spec.task.revision();
         service.kept_secrets.clear();
         if let Some(rollout) = &mut service.rollout {
             rollout.id = RolloutId(hash::quick([rollout.id.0, service.revision].into_iter()));

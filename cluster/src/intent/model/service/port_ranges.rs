@@ -101,7 +101,9 @@ pub(super) mod base {
 impl Service {
     /// Returns the time at which the service published a port, in milliseconds since the Unix epoch.
     pub fn published_ms(&self, outside: Outside) -> u64 {
-        let added_ms = if self.spec.endpoint.ports.len() > BASE_PORTS_MAX {
+        // The times have the form that the last write has given them.
+        let written = self.failed_update().map_or(&self.spec, |failed| &failed.spec);
+        let added_ms = if written.endpoint.ports.len() > BASE_PORTS_MAX {
             self.ports_ms.range(..=outside).next_back().map(|(_, added_ms)| added_ms)
         } else {
             self.ports_ms.get(&outside)

@@ -56,7 +56,7 @@ impl Obstacles {
 
         let mut found = BTreeMap::new();
         for service in suspects {
-            if let Some(reason) = self.probe(views, service) {
+            if let Some(reason) = self.probe(service) {
                 found.insert(service.id, reason);
             }
         }
@@ -65,8 +65,8 @@ impl Obstacles {
         found
     }
 
-    fn probe(&self, views: &Views, service: &Service) -> Option<String> {
-        let (_, task) = views.effective(service);
+    fn probe(&self, service: &Service) -> Option<String> {
+        let task = &service.spec.task;
         let missing = executor::host_paths(task).find_map(|path| match shoal_sys::host_path::exists_blocking(&path) {
             Ok(true) => None,
             Ok(false) => Some(format!("{} is missing", path.display())),

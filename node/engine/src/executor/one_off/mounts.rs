@@ -47,8 +47,7 @@ pub(crate) fn inherit_mounts(
 ) -> Result<(), MissingData> {
     let container = &order.spec.container;
     // Homes are named after the paths as they were written, with their templates.
-    let in_force = views.in_force(service);
-    let written = &in_force.task.container;
+    let written = &service.spec.task.container;
     debug_assert_eq!(written.mounts.len(), container.mounts.len());
 
     for (mount, (_, written_class)) in container.mounts.iter().zip(written.classified()) {

@@ -94,7 +94,7 @@ pub(crate) fn outage(views: &Views, service: &Service) -> Option<(IpAddr, Outage
     let tasks = views.tasks_of(&service.id).iter();
     let running = tasks.filter(|task| task.reachable && task.report.state == TaskState::Running);
 
-    for (address, is_host_mode) in limits(&views.in_force(service).endpoint.ports) {
+    for (address, is_host_mode) in limits(&service.spec.endpoint.ports) {
         let openers: Vec<NodeId> = if is_host_mode {
             running.clone().map(|task| task.node).collect()
         } else {

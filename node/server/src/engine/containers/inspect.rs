@@ -100,7 +100,7 @@ async fn describe_task(node: &ContainerAccess, task: &TaskView) -> Result<Descri
 
 /// Returns `HostConfig.Mounts`, which has the same format as the mounts of the task's spec.
 fn requested_mounts(views: &Views, task: &TaskView) -> Option<Vec<Mount>> {
-    let spec = show_spec_of_task(views, lookup::service_of(views, task)?, spec_of_task(views, task)?);
+    let spec = show_spec_of_task(lookup::service_of(views, task)?, spec_of_task(views, task)?);
     let mounts = serde_json::to_value(spec.container_spec?.mounts?).ok()?;
     serde_json::from_value(mounts).ok()
 }

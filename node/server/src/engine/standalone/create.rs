@@ -155,7 +155,7 @@ async fn choose_image(
         let name = &service.spec.name;
         return Err(ApiError::Denied(format!("this worker has no task of {name}: use --like on a manager")));
     }
-    Ok(node.standalone.make_like(request, &views, service, attachments::names(&views, service)).await?)
+    Ok(node.standalone.make_like(request, &views, service, attachments::names(service)).await?)
 }
 
 /// Compares an image with a platform such as `linux`, `arm64` or `linux/arm64/v8`.

@@ -19,7 +19,7 @@ fn images(views: &Views) -> Vec<Image> {
     }
 
     for service in views.services.iter() {
-        let (_, task) = views.effective(service);
+        let task = &service.spec.task;
         // A node lists an image under its digest if it was fetched without its tag, or if the tag has moved on.
         let unnamed = task.image.digest.as_deref().and_then(|digest| images.remove(digest));
         let image = images.entry(&task.image.reference).or_default();
@@ -32,7 +32,7 @@ fn images(views: &Views) -> Vec<Image> {
 fn data(views: &Views) -> Vec<Data> {
     let mut users: BTreeMap<ObjectId, Vec<String>> = BTreeMap::new();
     for service in views.services.iter() {
-        let (_, task) = views.effective(service);
+        let task = &service.spec.task;
         let passwords = service.spec.password_secret(&views.secrets).map(|secret| secret.id);
         for id in task.container.files.iter().map(|file| file.id).chain(passwords) {
             users.entry(id).or_default().push(service.spec.name.to_string());

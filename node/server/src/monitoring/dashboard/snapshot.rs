@@ -120,7 +120,8 @@ fn show_service(
 ) -> shown::Service {
     let spec = &service.spec;
     let verdict = views.verdict(&service.id);
-    let (revision, task_spec) = views.effective(service);
+    let revision = service.revision;
+    let task_spec = &service.spec.task;
     let slots = tasks::numbers(views, service);
 
     let reported = views.tasks_of(&service.id);
@@ -154,7 +155,7 @@ fn show_service(
         running: services::running(views, service.id),
         completed,
         reserved: spec.reserved,
-        ports: views.in_force(service).endpoint.ports.iter().take(PORTS_MAX).filter_map(show_port).collect(),
+        ports: service.spec.endpoint.ports.iter().take(PORTS_MAX).filter_map(show_port).collect(),
         routes: routes(views, service),
         deployments: deployments(views, service),
         problem: None,

@@ -6,7 +6,6 @@ use bollard::models::{
     Limit, ServiceSpec as DockerSpec, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskSpecResources,
     TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as DockerCondition,
 };
-use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{
     Resources, RestartCondition, RestartPolicy, Service, ServiceSpec, TaskSpec,
 };
@@ -31,19 +30,13 @@ pub(crate) fn show(spec: &ServiceSpec) -> DockerSpec {
     verbatim::restore(shown, "", &spec.verbatim)
 }
 
-/// Returns the task template for `task`, which is one of the service's revisions.
-pub(crate) fn show_template_of(views: &Views, service: &Service, task: &TaskSpec) -> DockerTaskSpec {
-    let spec = views.in_force(service);
-    verbatim::restore(template(&spec, task), "/TaskTemplate", &spec.verbatim)
-}
-
 /// Returns the `Spec` of a task. It omits the same defaults as the service does, because clients compare it with the
 /// service's template to find the tasks that are up to date.
-pub(crate) fn show_spec_of_task(views: &Views, service: &Service, task: &TaskSpec) -> DockerTaskSpec {
+pub(crate) fn show_spec_of_task(service: &Service, task: &TaskSpec) -> DockerTaskSpec {
     let spec = &service.spec;
     let written = verbatim::restore(template(spec, &spec.task), "/TaskTemplate", &spec.verbatim);
 
-    let mut shown = show_template_of(views, service, task);
+    let mut shown = verbatim::restore(template(spec, task), "/TaskTemplate", &spec.verbatim);
     defaults::hide_task_defaults(&mut shown, &written, &spec.verbatim);
     shown
 }

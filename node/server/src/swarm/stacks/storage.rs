@@ -33,11 +33,11 @@ pub(super) fn ignored_options(views: &Views, spec: &DockerSpec) -> Vec<String> {
 /// share or plugin.
 pub(super) fn hidden_data(views: &Views, spec: &ServiceSpec) -> Vec<String> {
     let Some(service) = views.services.named(spec.name.as_str()) else { return Vec::new() };
-    let current = views.in_force(service);
+    let current = &service.spec;
 
     let mut errors = Vec::new();
-    for name in mounted(spec).intersection(&mounted(&current)).copied() {
-        let difference = match (is_on_node(&current, name), is_on_node(spec, name)) {
+    for name in mounted(spec).intersection(&mounted(current)).copied() {
+        let difference = match (is_on_node(current, name), is_on_node(spec, name)) {
             (true, false) if views.created_volumes.contains(name) => "is on a node's disk, but the file gives it a",
             (false, true) => "is a share or belongs to a plugin, but the file gives it no",
             _ => continue,
