@@ -160,8 +160,11 @@ pub(crate) fn failed_update_pauses_or_rolls_back(lab: &mut Lab) -> Result<()> {
     lab.settle("bad", 3)?;
 
     // Repeat the update with automatic rollback.
-    lab.ok("service update --detach --update-failure-action rollback --args nonsense bad")?;
+    let addresses = || service(&lab.nodes[1], "bad").map(|service| service["Endpoint"]["VirtualIPs"].clone());
+    let before = addresses()?;
+    lab.ok("service update --detach --update-failure-action rollback --endpoint-mode dnsrr --args nonsense bad")?;
     rollout(lab, "bad", "rollback_completed")?;
+    ensure!(before.is_array() && addresses()? == before, "the rollback has not restored the address {before}");
     lab.settle("bad", 3)?;
     let history = lab.ok("service history bad")?;
     ensure!(history.lines().count() > 4, "{history}");
