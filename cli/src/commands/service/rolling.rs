@@ -54,7 +54,7 @@ pub(super) struct RollingArgs {
     /// Failure rate to tolerate during a rollback, from 0 to 1 [default: 0].
     #[arg(long, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
-    /// Rollback order [default: stop-first].
+    /// Rollback order [default: the update order].
     #[arg(long, value_enum, value_name = "ORDER")]
     rollback_order: Option<UpdateOrder>,
 }

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use bollard::models::{
     EndpointPortConfig, Mount, MountBindOptionsPropagationEnum as Propagation, MountType, ResourcesUlimits,
-    ServiceSpec, TaskSpecContainerSpec, TaskSpecContainerSpecIsolationEnum as Isolation,
+    ServiceSpec, ServiceSpecUpdateConfigOrderEnum as UpdateOrder, TaskSpecContainerSpec,
+    TaskSpecContainerSpecIsolationEnum as Isolation,
 };
 use serde_json::{Map, Value, json};
 use shoal_api::paths::clean;
@@ -94,13 +95,16 @@ fn with_chosen_ports(file: &ServiceSpec, current: &ServiceSpec) -> ServiceSpec {
     file
 }
 
-/// Returns the default values that a node fills in for a service or a job.
-fn defaults(job: bool) -> Value {
+/// Returns the default values that a node fills in for a spec.
+fn defaults(spec: &ServiceSpec) -> Value {
+    let job = is_job(spec);
+    // A rollback has the order of the update.
+    let order = spec.update_config.as_ref().and_then(|update| update.order);
     let change = json!({
         "Parallelism": 1,
         "Monitor": 5_000_000_000_u64,
         "FailureAction": "pause",
-        "Order": "stop-first",
+        "Order": if order == Some(UpdateOrder::START_FIRST) { "start-first" } else { "stop-first" },
     });
     json!({
         "TaskTemplate": {
@@ -120,7 +124,7 @@ fn defaults(job: bool) -> Value {
 fn canonical(spec: &ServiceSpec) -> Value {
     let mut value = json!(normalize(spec.clone()));
     prune(&mut value);
-    fill_defaults(&mut value, defaults(is_job(spec)));
+    fill_defaults(&mut value, defaults(spec));
     value
 }
 
@@ -317,7 +321,7 @@ mod tests {
             "UpdateConfig": { "Parallelism": 0, "Delay": 0, "FailureAction": "pause", "Monitor": 5_000_000_000_u64,
                               "MaxFailureRatio": 0.0, "Order": "start-first" },
             "RollbackConfig": { "Parallelism": 1, "Delay": 0, "FailureAction": "pause", "Monitor": 5_000_000_000_u64,
-                                "MaxFailureRatio": 0.0, "Order": "stop-first" },
+                                "MaxFailureRatio": 0.0, "Order": "start-first" },
             "EndpointSpec": { "Mode": "vip" },
         });
         (spec(file), spec(shown))
@@ -327,6 +331,13 @@ mod tests {
     fn defaults_and_spelling_are_ignored() {
         let (file, shown) = pair();
         assert_eq!(differences(&file, &shown), Vec::<String>::new());
+    }
+
+    #[test]
+    fn rollback_order_that_the_file_no_longer_sets_is_a_difference() {
+        let (file, mut shown) = pair();
+        shown.rollback_config.as_mut().unwrap().order = Some("stop-first".parse().unwrap());
+        assert_eq!(differences(&file, &shown), ["RollbackConfig.Order"]);
     }
 
     #[test]

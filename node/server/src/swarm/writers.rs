@@ -17,7 +17,8 @@ pub(crate) fn check_overlap(spec: &ServiceSpec, previous: Option<&ServiceSpec>) 
 
     Err(ApiError::Conflict(format!(
         "with the order start-first, two tasks of {} would write to {data}, which corrupts a database: use the order \
-         stop-first. If they can share it, add the service label {WRITERS_LABEL}={MANY_WRITERS}",
+         stop-first for updates and rollbacks. If they can share it, add the service label \
+         {WRITERS_LABEL}={MANY_WRITERS}",
         spec.name
     )))
 }

@@ -44,6 +44,32 @@ async fn defaults_appear_only_on_request() {
     }
 }
 
+#[tokio::test]
+async fn rollback_order_follows_the_update_order_until_a_client_sets_it() {
+    let cluster = TestCluster::running();
+    let task = json!({ "ContainerSpec": { "Image": "far:1" } });
+    for (name, rollback, fixed) in [
+        ("absent", Value::Null, None),
+        ("partial", json!({ "Parallelism": 2 }), None),
+        ("empty", json!({ "Order": "" }), None),
+        ("explicit", json!({ "Order": "stop-first" }), Some("stop-first")),
+    ] {
+        let spec = json!({ "Name": name, "TaskTemplate": task, "RollbackConfig": rollback });
+        post(&cluster, "/services/create", spec).await;
+
+        let path = format!("/services/{name}");
+        for order in ["start-first", "stop-first"] {
+            let mut found = read(&cluster, &path).await;
+            found["Spec"]["UpdateConfig"] = json!({ "Order": order });
+            let update = format!("{path}/update?version={}", found["Version"]["Index"]);
+            post(&cluster, &update, found["Spec"].clone()).await;
+
+            let filled = read(&cluster, &format!("{path}?insertDefaults=true")).await;
+            assert_eq!(filled["Spec"]["RollbackConfig"]["Order"], fixed.unwrap_or(order), "{name}");
+        }
+    }
+}
+
 /// Clients compare the two to follow an update, and to notice that a service has given up.
 #[tokio::test]
 async fn task_spec_equals_the_template_of_its_service() {

@@ -41,7 +41,7 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
     ports::check_sessions(&outline.labels, endpoint.ports.len())
         .map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     let update = rolling::update(spec.update_config)?;
-    let rollback = rolling::rollback(spec.rollback_config)?;
+    let rollback = rolling::rollback(spec.rollback_config, update.order)?;
     let mut task = task(known, outline.mode, template)?;
     task.container.host_network = host_network;
     task.container.generic_resources = generic::accept(given.task_template.as_ref())?;

@@ -2,7 +2,9 @@
 //!
 //! shoal stores every setting with its value. The verbatim fields of a spec record which settings were omitted.
 
-use bollard::models::{ServiceSpec as DockerSpec, TaskSpec as DockerTaskSpec};
+use bollard::models::{
+    ServiceSpec as DockerSpec, ServiceSpecRollbackConfigOrderEnum as RollbackOrder, TaskSpec as DockerTaskSpec,
+};
 use shoal_cluster::intent::model::verbatim::Verbatim;
 
 /// The verbatim field that lists the omitted settings. Unlike the other fields, it is not a JSON pointer.
@@ -13,11 +15,13 @@ pub(super) fn record(given: &DockerSpec, verbatim: &mut Verbatim) {
     let task = given.task_template.as_ref();
     let container = task.and_then(|task| task.container_spec.as_ref());
     let restart = task.and_then(|task| task.restart_policy.as_ref());
+    let rollback_order = given.rollback_config.as_ref().map(|rollback| rollback.order);
     let settings = [
         ("update", given.update_config.is_none()),
         ("rollback", given.rollback_config.is_none()),
         ("update-monitor", given.update_config.as_ref().is_some_and(|update| update.monitor.unwrap_or(0) == 0)),
         ("rollback-monitor", given.rollback_config.as_ref().is_some_and(|back| back.monitor.unwrap_or(0) == 0)),
+        ("rollback-order", matches!(rollback_order, Some(None | Some(RollbackOrder::EMPTY)))),
         ("restart", restart.is_none()),
         ("delay", restart.is_some_and(|restart| restart.delay.is_none())),
         ("grace", container.is_some_and(|container| container.stop_grace_period.is_none())),
@@ -47,6 +51,12 @@ pub(crate) fn hide_defaults(shown: &mut DockerSpec, written: &DockerSpec, verbat
             "rollback-monitor" => {
                 if let (Some(rollback), Some(written)) = (&mut shown.rollback_config, &written.rollback_config) {
                     hide(&mut rollback.monitor, &written.monitor);
+                }
+            }
+            // Docker shows this default. A client would write it back, and it would stop following the update's order.
+            "rollback-order" => {
+                if let (Some(rollback), Some(written)) = (&mut shown.rollback_config, &written.rollback_config) {
+                    hide(&mut rollback.order, &written.order);
                 }
             }
             _ => {}

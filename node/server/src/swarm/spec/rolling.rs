@@ -41,16 +41,18 @@ pub(super) fn update(config: Option<Update>) -> Result<UpdateConfig, AcceptError
     RolloutConfig { parallelism, delay, monitor, ratio, action, order }.accept("UpdateConfig")
 }
 
-/// Converts a rollback configuration. Uses Docker's defaults if it is absent.
-pub(super) fn rollback(config: Option<Rollback>) -> Result<UpdateConfig, AcceptError> {
-    let Some(config) = config else { return Ok(UpdateConfig::default()) };
+/// Converts a rollback configuration. Uses Docker's defaults, except that the order defaults to `update_order`: a
+/// service that is updated without a gap must not have one when it is rolled back.
+pub(super) fn rollback(config: Option<Rollback>, update_order: UpdateOrder) -> Result<UpdateConfig, AcceptError> {
+    let Some(config) = config else { return Ok(UpdateConfig { order: update_order, ..UpdateConfig::default() }) };
     let action = match config.failure_action {
         None | Some(RollbackAction::EMPTY | RollbackAction::PAUSE) => FailureAction::Pause,
         Some(RollbackAction::CONTINUE) => FailureAction::Continue,
     };
 
     let order = match config.order {
-        None | Some(RollbackOrder::EMPTY | RollbackOrder::STOP_FIRST) => UpdateOrder::StopFirst,
+        None | Some(RollbackOrder::EMPTY) => update_order,
+        Some(RollbackOrder::STOP_FIRST) => UpdateOrder::StopFirst,
         Some(RollbackOrder::START_FIRST) => UpdateOrder::StartFirst,
     };
 
