@@ -48,7 +48,7 @@ pub const NODE_DOWN: &str = "its node is down";
 /// The label of a task that has its [`TaskCondition`].
 pub const CONDITION_LABEL: &str = "shoal.task.condition";
 
-/// A reason why a client may have to stop waiting for a task, which Docker's task states cannot express.
+/// A fact that decides whether a client keeps waiting for a task, and that Docker's task states cannot express.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TaskCondition {
@@ -58,6 +58,12 @@ pub enum TaskCondition {
     GivenUp,
     /// The task has failed its health check since its start, but keeps running because it has data.
     Overdue,
+    /// The task runs a version that has not worked yet, although no update is in progress, such as a first version.
+    Unproven,
+    /// Like [`Self::Unproven`], but the task has listened only at a loopback address for too long.
+    Unreachable,
+    /// The task runs in an update that is still in progress, but whose version has worked.
+    Proven,
 }
 
 /// The kind of reason why a slot has no task.

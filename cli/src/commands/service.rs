@@ -2,6 +2,7 @@
 
 pub(super) mod canary;
 mod converge;
+pub(super) mod crash_loop;
 mod create;
 mod devices;
 pub(super) mod env;
@@ -135,7 +136,8 @@ pub struct WaitArgs {
     /// Suppress progress output.
     #[arg(short, long)]
     pub(super) quiet: bool,
-    /// Fail after waiting this long, such as 90s. The operation continues in the background [default: no limit].
+    /// Fail after waiting this long, such as 90s. The operation continues in the background [default: until tasks
+    /// have kept exiting for 2 minutes].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,
     /// Whether the command changed only the number of replicas, and need not wait for the promotion of a canary.

@@ -161,13 +161,13 @@ pub(crate) fn secret_update_waits_for_its_services(_: &mut ()) -> Result<()> {
 
     manager.ok("service update --canary 1 web")?;
     let output = update("sleep 1002")?;
-    ensure!(output.status.success() && text(&output).contains("shoal service promote web"), "{}", text(&output));
+    ensure!(!output.status.success() && text(&output).contains("shoal service promote web"), "{}", text(&output));
     wait_for_output(manager, "status --json", "secret-outdated")?;
     manager.ok("service rm web")?;
 
     manager.ok(&format!("service create -d --name nowhere --constraint node.labels.no==1 {options} {IMAGE}"))?;
     let output = update("trap '. /run/secrets/key' HUP; while true; do sleep 0.1; done")?;
-    ensure!(output.status.success() && text(&output).contains("cannot start"), "{}", text(&output));
+    ensure!(!output.status.success() && text(&output).contains("cannot start"), "{}", text(&output));
     manager.ok("service rm nowhere")?;
 
     let reload = "--container-label shoal.reload-signal=HUP";

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use bollard::models::{SecretSpec, Service, ServiceUpdateStatusStateEnum as UpdateState};
+use bollard::models::{SecretSpec, Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
 use shoal_api::canary::CanaryState;
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -73,7 +73,8 @@ pub(super) async fn run(
     Ok(overall)
 }
 
-/// Waits until the update of a service has ended, or cannot continue without an operator.
+/// Waits until the update of a service has ended, or cannot continue without an operator. Succeeds only if all its
+/// tasks have the new contents.
 async fn follow(
     service: &Service,
     object: &str,
@@ -83,13 +84,21 @@ async fn follow(
 ) -> anyhow::Result<ExitCode> {
     let ids = [service.id.clone().unwrap_or_default()];
     let name = service.spec.as_ref().and_then(|spec| spec.name.as_deref()).unwrap_or(&ids[0]);
-    let warning = tokio::select! {
+    let failure = tokio::select! {
         code = converge_all(wait, &ids, client, output) => {
             let code = code?;
-            if code == ExitCode::SUCCESS {
-                overwritten::check_forced(service, &client.service(&ids[0]).await?)?;
+            if code != ExitCode::SUCCESS {
+                return Ok(code);
             }
-            return Ok(code);
+
+            overwritten::check_forced(service, &client.service(&ids[0]).await?)?;
+            if !has_outdated_task(service, &client.tasks(&Filters::by("service", &ids[0])).await?) {
+                return Ok(code);
+            }
+            format!(
+                "some tasks of service {name} still have the previous contents of {object}, because their successors \
+                 failed: run `shoal service ps {name}` to see why"
+            )
         }
         held = until_canary_needs_operator(service, &ids[0], client) => {
             held?;
@@ -99,13 +108,26 @@ async fn follow(
             )
         }
         summary = until_only_pending_tasks_remain(&ids[0], client) => {
-            format!("service {name} has tasks that cannot start, and that get {object} when they do: {}", summary?)
+            format!(
+                "service {name} has tasks that cannot start with the new contents of {object}: {}\n\
+                 The contents are stored, and the update continues once they can start. Run `shoal why {name}` to \
+                 see what they need.",
+                summary?
+            )
         }
     };
 
     output.clear_progress();
-    output.warning(warning);
-    Ok(ExitCode::SUCCESS)
+    output.note(&failure);
+    Ok(ExitCode::FAILURE)
+}
+
+/// Returns `true` if a task from before the write still runs. An update that tolerates failures can end like that.
+fn has_outdated_task(written: &Service, tasks: &[Task]) -> bool {
+    // New contents raise `ForceUpdate`, and a later change of the service does not lower it.
+    let forced = |spec: Option<&TaskSpec>| spec.and_then(|spec| spec.force_update).unwrap_or_default();
+    let wanted = forced(written.spec.as_ref().and_then(|spec| spec.task_template.as_ref()));
+    tasks.iter().any(|task| task.desired_state == Some(TaskState::RUNNING) && forced(task.spec.as_ref()) < wanted)
 }
 
 /// Returns a summary of the tasks once the update has waited for [`PENDING_TIME`] for nothing but pending tasks.
@@ -159,4 +181,23 @@ fn started_at(service: &Service) -> Option<&str> {
 fn is_unfinished(service: &Service) -> bool {
     let state = service.update_status.as_ref().and_then(|status| status.state);
     !matches!(state, None | Some(UpdateState::COMPLETED | UpdateState::ROLLBACK_COMPLETED))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_live_task_from_before_the_write_is_outdated() {
+        let written = serde_json::from_value(json!({ "Spec": { "TaskTemplate": { "ForceUpdate": 2 } } })).unwrap();
+        for (desired, forced, expected) in
+            [("running", 1, true), ("running", 2, false), ("running", 3, false), ("shutdown", 1, false)]
+        {
+            let task = json!({ "DesiredState": desired, "Spec": { "ForceUpdate": forced } });
+            let tasks = [serde_json::from_value(task).unwrap()];
+            assert_eq!(has_outdated_task(&written, &tasks), expected, "{desired} {forced}");
+        }
+    }
 }

@@ -12,6 +12,7 @@ use shoal_client::options::Filters;
 use shoal_cluster::intent::model::update::UpdateConfig;
 
 use super::canary::{CanaryWatch, replaced_message};
+use super::crash_loop::{self, CrashLoop};
 use super::{Progress, WaitArgs, failure};
 use crate::commands::output::Output;
 
@@ -27,7 +28,8 @@ pub(in crate::commands) struct Stability {
 }
 
 impl Stability {
-    /// Records a snapshot. Returns `true` if all tasks have been running for the service's monitor period.
+    /// Records a snapshot. Returns `true` if all tasks have been running for the service's monitor period, and the
+    /// cluster has no doubt that their version works.
     pub(in crate::commands) fn observe(&mut self, progress: &Progress, service: &Service, tasks: &[Task]) -> bool {
         if !progress.is_done() {
             self.done_since = None;
@@ -35,7 +37,7 @@ impl Stability {
         }
 
         let since = self.done_since.get_or_insert_with(Instant::now);
-        since.elapsed().max(age(tasks, now_ms())) >= monitor(service)
+        since.elapsed().max(age(tasks, now_ms())) >= monitor(service) && !progress.is_unproven
     }
 }
 
@@ -56,6 +58,7 @@ pub(in crate::commands) async fn converge(
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     let started = Instant::now();
     let mut stability = Stability::default();
+    let mut crashes = CrashLoop::default();
     let mut canary = CanaryWatch::default();
     let mut reported = failure::Reported::default();
     loop {
@@ -84,6 +87,10 @@ pub(in crate::commands) async fn converge(
             output.note(&format!("service {name} cannot start a task: {reason}"));
             return Ok(ExitCode::FAILURE);
         }
+        if let Some(error) = &progress.unreachable {
+            output.note(&failure::unreachable_message(name, error));
+            return Ok(ExitCode::FAILURE);
+        }
 
         let cause = tasks.iter().find(|task| task.id.is_some() && task.id == progress.failed_task);
         if let Some(task) = cause
@@ -97,6 +104,13 @@ pub(in crate::commands) async fn converge(
                 output.line(&format!("verify: Service {name} converged"))?;
             }
             return Ok(ExitCode::SUCCESS);
+        }
+        if args.timeout.is_none()
+            && let Some(task) = crashes.observe(Instant::now(), &service, &tasks)
+        {
+            failure::report(name, task, client, output).await;
+            output.note(&crash_loop::message(name));
+            return Ok(ExitCode::FAILURE);
         }
         if args.timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
             output.note(&format!("service {name} has not converged in time, {}", progress.line()));
@@ -156,6 +170,22 @@ mod tests {
     use shoal_api::timestamp::rfc3339;
 
     use super::*;
+
+    #[test]
+    fn first_version_is_stable_only_once_it_has_worked() {
+        for (condition, expected) in [("unproven", false), ("unreachable", false), ("", true)] {
+            let task = serde_json::json!({
+                "DesiredState": "running",
+                "Labels": { "shoal.task.condition": condition },
+                "Status": { "State": "running" },
+            });
+            let tasks = [serde_json::from_value(task).unwrap()];
+            let service = Service::default();
+            let progress = Progress::of(&service, &tasks);
+            assert_eq!(Stability::default().observe(&progress, &service, &tasks), expected, "{condition}");
+            assert_eq!(progress.unreachable.is_some(), condition == "unreachable");
+        }
+    }
 
     /// A task in a crash loop is running some of the time.
     #[test]

@@ -48,6 +48,15 @@ pub(in crate::commands) fn overdue_message(service: &str) -> String {
     )
 }
 
+/// Returns the message for a service whose first task listens only at a loopback address. `error` is from that task.
+pub(in crate::commands) fn unreachable_message(service: &str, error: &str) -> String {
+    let error = escape::line(error);
+    format!(
+        "service {service} does not work: {error}. Its tasks keep running. Make the server listen on 0.0.0.0, or add \
+         the service label shoal.problems.ignore=port-not-listening if it needs no clients."
+    )
+}
+
 /// Returns `true` if a task has exited with code 0, although it should have kept running.
 pub(super) fn is_stopped_server(task: &Task) -> bool {
     end_of(task) == Some(End::ServerStopped)
@@ -66,7 +75,7 @@ pub(super) fn pending_code(task: &Task) -> Option<PendingCode> {
     code_of(task, PENDING_LABEL)
 }
 
-/// Returns the reason why waiting for a task is pointless.
+/// Returns the fact that decides whether to keep waiting for a task.
 pub(super) fn condition_of(task: &Task) -> Option<TaskCondition> {
     code_of(task, CONDITION_LABEL)
 }
@@ -102,7 +111,7 @@ impl Reported {
 }
 
 /// Prints why a task failed. Details that cannot be fetched are omitted, because the task may have no container.
-pub(super) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
+pub(in crate::commands) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
     let id = task.id.as_deref().unwrap_or_default();
     let (container, log) = tokio::join!(
         timeout(FETCH_TIMEOUT, client.container(id)),
@@ -111,8 +120,14 @@ pub(super) async fn report(service: &str, task: &Task, client: &Client, output: 
     let container = container.ok().and_then(Result::ok).unwrap_or_default();
     let log = log.ok().and_then(Result::ok).unwrap_or_default();
 
-    let what = if is_overdue(task) { "is not healthy yet" } else { "failed" };
-    let mut lines = vec![escape::line(&format!("{service}: task {} {what}: {}", short_id(id), error_of(task)))];
+    let what = if is_overdue(task) {
+        format!("is not healthy yet: {}", error_of(task))
+    } else if end_of(task) == Some(End::Exited) && !has_failed(task) {
+        "exited with code 0".to_owned()
+    } else {
+        format!("failed: {}", error_of(task))
+    };
+    let mut lines = vec![escape::line(&format!("{service}: task {} {what}", short_id(id)))];
     lines.extend(quoted("Output of the health check:", failed_probe(&container).unwrap_or_default()));
     lines.extend(quoted("End of the log:", &log));
     output.note(&lines.join("\n"));

@@ -17,6 +17,9 @@ use super::{failure, mode};
 const BARS_MAX: usize = 20;
 const BAR_CHARS: usize = 50;
 
+/// Identifies a replica: by its slot, or by its node in a global service.
+pub(super) type Place = (Option<i64>, Option<String>);
+
 /// A snapshot of a service's progress towards its spec.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::commands) struct Progress {
@@ -37,12 +40,20 @@ pub(in crate::commands) struct Progress {
     pub(in crate::commands) failed_task: Option<String>,
     /// Number of tasks that no node has accepted.
     pending: usize,
+    /// Number of leftover tasks that keep running because no node can take their slot.
+    stranded: usize,
     /// The reason why the first pending task cannot start.
     pending_reason: Option<String>,
     pending_code: Option<PendingCode>,
     /// The reason why a slot starts no task until an operator changes the service or moves its data.
     pub(in crate::commands) data_conflict: Option<String>,
     is_rolling_out: bool,
+    /// Whether a rollout has yet to show that its version works. Afterwards, only blocked replicas keep it open.
+    is_on_trial: bool,
+    /// Whether the version has not worked yet, although no rollout is in progress, as in a new service.
+    pub(super) is_unproven: bool,
+    /// The error of a task that keeps such a version from working, because no client can reach it.
+    pub(in crate::commands) unreachable: Option<String>,
     /// The state and the error rates of the canary that holds back the rollout.
     canary: Option<String>,
     /// The status message of a paused rollout.
@@ -65,8 +76,21 @@ pub(in crate::commands) struct Progress {
     slots: Vec<Option<TaskState>>,
 }
 
-fn state(task: &Task) -> Option<TaskState> {
+pub(super) fn state(task: &Task) -> Option<TaskState> {
     task.status.as_ref().and_then(|status| status.state)
+}
+
+pub(super) fn place_of(task: &Task) -> Place {
+    match task.slot {
+        Some(slot) => (Some(slot), None),
+        None => (None, task.node_id.clone()),
+    }
+}
+
+/// Returns `true` if a task is pending because no node can take its slot.
+fn has_no_node(task: &Task) -> bool {
+    use PendingCode::{InsufficientResources, NoSuitableNode, Volume};
+    matches!(failure::pending_code(task), Some(NoSuitableNode | InsufficientResources | Volume))
 }
 
 /// Returns `true` if a task has the service's current spec, or belongs to a job's current run.
@@ -88,7 +112,7 @@ fn has_limited_attempts(service: &Service) -> bool {
 
 /// Returns the task that ended last in each slot, if that task is current. Earlier tasks may belong to an earlier use
 /// of the same spec.
-fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
+pub(super) fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
     let has_ended = |task: &&Task| {
         failure::has_failed(task) || matches!(state(task), Some(TaskState::COMPLETE | TaskState::SHUTDOWN))
     };
@@ -102,9 +126,7 @@ fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
     // The tasks of a job name their run, which is more reliable than the clocks of different nodes.
     ended.sort_by_key(|task| (service.job_status.is_some() && is_current(task, service), task.created_at.as_deref()));
 
-    // The tasks of a global service have a node instead of a slot.
-    let place = |task: &'a Task| (task.slot, task.node_id.as_deref().filter(|_| task.slot.is_none()));
-    let last: BTreeMap<_, &Task> = ended.into_iter().map(|task| (place(task), task)).collect();
+    let last: BTreeMap<_, &Task> = ended.into_iter().map(|task| (place_of(task), task)).collect();
     last.into_values().filter(|task| is_current(task, service)).collect()
 }
 
@@ -114,10 +136,9 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let replicated = spec.and_then(|spec| spec.mode.as_ref()?.replicated.as_ref());
     let replicas = replicated.and_then(|replicated| replicated.replicas).unwrap_or_default();
     let global = spec.and_then(|spec| spec.mode.as_ref()).is_some_and(|mode| mode.global.is_some());
-    let place = |task: &Task| (task.slot, task.node_id.clone().filter(|_| task.slot.is_none()));
     let live = || tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING));
     // During a start-first update, a node has two tasks of a global service.
-    let places: BTreeSet<_> = live().map(place).collect();
+    let places: BTreeSet<_> = live().map(place_of).collect();
     let wanted = if global { places.len() } else { usize::try_from(replicas).unwrap_or_default() };
 
     let status = service.update_status.as_ref();
@@ -126,29 +147,31 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
 
     let is_running = |task: &&Task| state(task) == Some(TaskState::RUNNING);
     // A task that runs next to a pending task only serves until a node can take its slot.
-    let unplaced: BTreeSet<_> = live().filter(|task| state(task) == Some(TaskState::PENDING)).map(place).collect();
+    let unplaced: BTreeSet<_> = live().filter(|task| state(task) == Some(TaskState::PENDING)).map(place_of).collect();
     // Specs are compared only during a rollout. After a paused update, slots are expected to run different specs.
     let is_wanted = |task: &&Task| {
-        let is_stranded = is_running(task) && task.slot.is_some() && unplaced.contains(&place(task));
+        let is_stranded = is_running(task) && task.slot.is_some() && unplaced.contains(&place_of(task));
         task.desired_state == Some(TaskState::RUNNING) && !is_stranded && (!is_rolling_out || is_current(task, service))
     };
     let running = tasks.iter().filter(is_running).filter(is_wanted).count();
 
     // A slot has completed if one of its tasks has, and no task has failed or is wanted there now.
     let failed = last_ended(service, tasks).into_iter().filter(|task| failure::has_failed(task));
-    let open: BTreeSet<_> = live().chain(failed).map(place).collect();
+    let open: BTreeSet<_> = live().chain(failed).map(place_of).collect();
     let complete = tasks.iter().filter(|task| state(task) == Some(TaskState::COMPLETE) && !failure::has_failed(task));
-    let completed = complete.map(place).collect::<BTreeSet<_>>().difference(&open).count();
+    let completed = complete.map(place_of).collect::<BTreeSet<_>>().difference(&open).count();
     let wanted = if global { wanted + completed } else { wanted };
 
     // Do not wait for tasks on a node that is down, because that node cannot report that they have stopped.
     let is_gone = |task: &&Task| failure::condition_of(task) == Some(TaskCondition::NodeDown);
     let to_stop = || tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task));
     let leftover = to_stop().count();
+    let without_node: BTreeSet<_> = live().filter(|task| has_no_node(task)).map(place_of).collect();
+    let stranded = to_stop().filter(|task| without_node.contains(&place_of(task))).count();
 
-    let replaced: BTreeSet<_> = tasks.iter().filter(is_running).filter(is_wanted).map(place).collect();
+    let replaced: BTreeSet<_> = tasks.iter().filter(is_running).filter(is_wanted).map(place_of).collect();
     let in_slots = to_stop().filter(|task| global || task.slot.is_none_or(|slot| slot <= replicas));
-    let served: BTreeSet<_> = in_slots.map(place).collect();
+    let served: BTreeSet<_> = in_slots.map(place_of).collect();
     let served_by_leftover = served.difference(&replaced).count().min(wanted.saturating_sub(running + completed));
 
     let mut waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
@@ -170,6 +193,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         leftover,
         served_by_leftover,
         pending,
+        stranded,
         pending_reason: explained.map(|task| failure::error_of(task).to_owned()),
         pending_code: explained.and_then(failure::pending_code),
         is_rolling_out,
@@ -219,8 +243,15 @@ impl Progress {
             };
         }
 
+        let with = |condition| tasks.iter().find(|task| failure::condition_of(task) == Some(condition));
+        progress.unreachable = with(TaskCondition::Unreachable).map(|task| failure::error_of(task).to_owned());
+        progress.is_unproven = progress.unreachable.is_some() || with(TaskCondition::Unproven).is_some();
+        progress.is_on_trial = progress.is_rolling_out && with(TaskCondition::Proven).is_none();
+
+        // A blocked replica keeps a rollback open, but the update has failed all the same.
         let update = service.update_status.as_ref().and_then(|status| status.state);
-        progress.is_rolled_back = update == Some(UpdateState::ROLLBACK_COMPLETED);
+        progress.is_rolled_back = update == Some(UpdateState::ROLLBACK_COMPLETED)
+            || (update == Some(UpdateState::ROLLBACK_STARTED) && !progress.is_on_trial);
         let is_going_back = matches!(update, Some(UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED));
 
         let conflict = tasks.iter().find(|task| failure::pending_code(task) == Some(PendingCode::DataConflict));
@@ -256,7 +287,7 @@ impl Progress {
 
         // A job can complete without ever being healthy, and a rollout decides by itself whether a failure stops it.
         let overdue = in_state(TaskState::STARTING).find(|task| failure::is_overdue(task));
-        self.is_too_late = overdue.is_some() && !self.job && !self.is_rolling_out && has_limited_attempts(service);
+        self.is_too_late = overdue.is_some() && !self.job && !self.is_on_trial && has_limited_attempts(service);
 
         let failed = overdue.or_else(|| failure::newest(ended.iter().copied()));
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
@@ -283,7 +314,7 @@ impl Progress {
     /// Returns the failed tasks among `ended` that nothing will replace.
     fn given_up<'a>(&self, ended: &[&'a Task]) -> Vec<&'a Task> {
         // A rollout decides by itself whether a failure stops it.
-        if self.is_rolling_out {
+        if self.is_on_trial {
             return Vec::new();
         }
 
@@ -316,10 +347,15 @@ impl Progress {
         self.error.is_some() || is_unplaced || self.wanted == 0
     }
 
+    /// Returns `true` if tasks are on their way, and nothing has gone wrong so far.
+    pub(in crate::commands) fn is_starting(&self) -> bool {
+        !self.is_done() && !self.is_failing()
+    }
+
     /// Returns `true` if every task that has a node is done, and the rollout monitors no task.
     pub(in crate::commands) fn waits_only_for_pending_tasks(&self) -> bool {
-        let is_monitoring = self.is_rolling_out && self.running > 0;
-        let are_others_done = self.arrived() + self.pending >= self.wanted && self.leftover == 0;
+        let is_monitoring = self.is_on_trial && self.running > 0;
+        let are_others_done = self.arrived() + self.pending >= self.wanted && self.leftover == self.stranded;
         self.pending > 0 && are_others_done && !is_monitoring
     }
 
@@ -672,6 +708,31 @@ mod tests {
     fn task_that_serves_an_unplaced_slot_has_not_converged() {
         let in_slot = |state| Task { slot: Some(1), ..task(state, TaskState::RUNNING, TaskSpec::default(), "") };
         assert!(!Progress::of(&service(1), &[in_slot(TaskState::RUNNING), in_slot(TaskState::PENDING)]).is_done());
+    }
+
+    #[test]
+    fn rollout_whose_version_has_worked_waits_only_for_its_blocked_replica() {
+        use TaskState::{PENDING, RUNNING};
+        let state = Some(UpdateState::ROLLBACK_STARTED);
+        let status = bollard::models::ServiceUpdateStatus { state, ..Default::default() };
+        let service = Service { update_status: Some(status), ..service(2) };
+        let in_slot = |slot, state, force_update| {
+            let spec = TaskSpec { force_update, ..TaskSpec::default() };
+            Task { slot: Some(slot), ..task(state, RUNNING, spec, "") }
+        };
+
+        for (condition, code, expected) in
+            [("proven", "volume", true), ("", "volume", false), ("proven", "waits-on-node", false)]
+        {
+            let tasks = [
+                with_label(in_slot(1, RUNNING, None), CONDITION_LABEL, condition),
+                in_slot(2, RUNNING, Some(7)),
+                with_label(in_slot(2, PENDING, None), PENDING_LABEL, code),
+            ];
+            let progress = Progress::of(&service, &tasks);
+            assert_eq!(progress.waits_only_for_pending_tasks(), expected, "{condition} {code}");
+            assert_eq!(progress.is_rolled_back, condition == "proven");
+        }
     }
 
     #[test]

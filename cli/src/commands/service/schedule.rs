@@ -12,6 +12,8 @@ use shoal_client::Client;
 use shoal_client::options::Filters;
 use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL};
 
+use super::crash_loop::{self, CrashLoop};
+use super::failure;
 use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::{ago, capitalised};
@@ -58,7 +60,8 @@ pub struct RunArgs {
     /// Exit immediately instead of waiting until the run has ended.
     #[arg(short, long)]
     detach: bool,
-    /// Fail after waiting this long, such as 90s. The run continues in the background [default: no limit].
+    /// Fail after waiting this long, such as 90s. The run continues in the background [default: until tasks have kept
+    /// exiting for 2 minutes].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Name or ID of a scheduled job.
@@ -81,6 +84,7 @@ pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) ->
     }
 
     let began = Instant::now();
+    let mut crashes = CrashLoop::default();
     loop {
         let job = client.schedule(name).await?;
         let runs = job.schedule.with_context(|| format!("the schedule of job {name} was removed during the run"))?.runs;
@@ -94,6 +98,14 @@ pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) ->
         }
         if args.timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
             bail!("the run of job {name} has not ended in time and continues: see `shoal service ps {name}`");
+        }
+        if args.timeout.is_none() {
+            let service = client.service(name).await?;
+            let tasks = client.tasks(&Filters::by("service", name)).await?;
+            if let Some(task) = crashes.observe(Instant::now(), &service, &tasks) {
+                failure::report(name, task, client, output).await;
+                bail!(crash_loop::message(name));
+            }
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -14,6 +14,10 @@ pub(super) enum Failure {
     GivenUp,
     /// A task keeps running, but has not become healthy in time.
     Overdue,
+    /// The tasks of a replica keep exiting.
+    CrashLoop,
+    /// A task listens only at a loopback address, with the node's message.
+    Unreachable(String),
     /// A slot starts no task because of its data, with the node's message.
     DataConflict(String),
     /// Another client has removed the service.
@@ -33,6 +37,8 @@ pub(super) fn failure(progress: &Progress, one_shot: bool) -> Option<Failure> {
         Some(Failure::RolledBack)
     } else if let Some(reason) = &progress.data_conflict {
         Some(Failure::DataConflict(reason.clone()))
+    } else if !one_shot && let Some(error) = &progress.unreachable {
+        Some(Failure::Unreachable(error.clone()))
     } else if progress.has_given_up {
         Some(Failure::GivenUp)
     } else {

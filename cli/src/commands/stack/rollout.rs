@@ -167,13 +167,27 @@ impl<'a> Rollout<'a> {
         }
 
         let has_waiting = self.watches.values().any(|watch| watch.step.is_some());
+        // An application may exit until its database is up, without declaring that dependency.
+        let has_starting = self.watches.values().any(Watch::is_starting);
         for watch in self.watches.values_mut() {
             let Some(id) = &watch.id else { continue };
             let own = tasks.get(id).map_or_default(Vec::as_slice);
-            if let Some(service) = services.get(id) {
+            let service = services.get(id);
+            if let Some(service) = service {
                 watch.canary.observe(service, self.client, output).await?;
             }
-            let has_new_outcome = watch.observe(services.get(id), own);
+
+            let mut has_new_outcome = watch.observe(service, own);
+            if has_starting && !watch.is_starting() {
+                watch.excuse_crashes();
+            }
+            if self.wait.timeout.is_none()
+                && let Some(service) = service
+                && let Some(task) = watch.check_crashes(Instant::now(), service, own)
+            {
+                failure::report(&watch.name, task, self.client, output).await;
+                has_new_outcome = true;
+            }
             if has_waiting && self.stack.is_awaited(&watch.name, Condition::Started) {
                 watch.check_starting_tasks(self.client).await;
             }
@@ -203,8 +217,15 @@ impl<'a> Rollout<'a> {
         let all = self.stack.dependencies.values().flatten();
         let mut dependents = all.filter(|dependency| dependency.service == watch.name).peekable();
         let is_optional = dependents.peek().is_some() && dependents.all(|dependency| !dependency.required);
-        matches!(watch.outcome, Some(Err(Failure::GivenUp | Failure::Overdue | Failure::DataConflict(_))))
-            && !is_optional
+        let Some(Err(failure)) = &watch.outcome else { return false };
+        match failure {
+            Failure::GivenUp
+            | Failure::Overdue
+            | Failure::CrashLoop
+            | Failure::Unreachable(_)
+            | Failure::DataConflict(_) => !is_optional,
+            Failure::Paused(_) | Failure::RolledBack | Failure::Removed => false,
+        }
     }
 
     fn report_timeout(&self, output: &mut Output) {

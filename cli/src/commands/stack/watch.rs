@@ -1,7 +1,7 @@
 //! Follows one service through a deployment: from waiting for its dependencies until it has converged or failed.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bollard::models::{Service, Task};
 use shoal_client::Client;
@@ -14,6 +14,7 @@ use super::order::{self, Failure, Observed};
 use super::step::Step;
 use crate::commands::output::Output;
 use crate::commands::service::canary::CanaryWatch;
+use crate::commands::service::crash_loop::{self, CrashLoop};
 use crate::commands::service::overwritten::kept_by_rollback;
 use crate::commands::service::{Progress, Stability, failure};
 
@@ -36,6 +37,7 @@ pub(super) struct Watch<'a> {
     one_shot: bool,
     pub(super) progress: Option<Progress>,
     stability: Stability,
+    crashes: CrashLoop,
     /// Whether a rollback of the update has started.
     has_seen_rollback: bool,
     /// The end of the message about a rollback, which names the restrictions that it keeps.
@@ -55,6 +57,7 @@ impl Watch<'_> {
             one_shot,
             progress: None,
             stability: Stability::default(),
+            crashes: CrashLoop::default(),
             has_seen_rollback: false,
             kept: String::new(),
             canary: CanaryWatch::default(),
@@ -90,6 +93,27 @@ impl Watch<'_> {
             self.outcome = outcome;
         }
         has_changed
+    }
+
+    /// Fails a service without an outcome if its tasks keep exiting. Returns the task that has exited last.
+    pub(super) fn check_crashes<'t>(&mut self, now: Instant, service: &Service, tasks: &'t [Task]) -> Option<&'t Task> {
+        if self.outcome.is_some() {
+            return None;
+        }
+
+        let task = self.crashes.observe(now, service, tasks)?;
+        self.outcome = Some(Err(Failure::CrashLoop));
+        Some(task)
+    }
+
+    /// Forgets the exits so far, because they may have had a cause outside of this service.
+    pub(super) fn excuse_crashes(&mut self) {
+        self.crashes = CrashLoop::default();
+    }
+
+    /// Returns `true` if the service is on its way, so that services which need it may still fail.
+    pub(super) fn is_starting(&self) -> bool {
+        self.outcome.is_none() && self.progress.as_ref().is_some_and(Progress::is_starting)
     }
 
     /// Counts the service as started if a task that is not healthy yet runs its command. Peers may become healthy only
@@ -146,6 +170,8 @@ impl Watch<'_> {
                  Run `shoal service logs {name}` to see its output."
             ),
             Failure::Overdue => failure::overdue_message(name),
+            Failure::CrashLoop => crash_loop::message(name),
+            Failure::Unreachable(error) => failure::unreachable_message(name, error),
             Failure::DataConflict(reason) => format!("service {name} cannot start a task: {reason}"),
             Failure::Removed => format!("service {name} was removed during the deployment"),
         })
@@ -182,15 +208,41 @@ mod tests {
     use crate::commands::objects::ObjectKind;
     use crate::commands::stack::step::Change;
 
-    fn outcome_after(states: &[&str]) -> Option<Result<(), Failure>> {
+    fn watch() -> Watch<'static> {
         let change = Change::Unchanged { id: "id".to_owned() };
-        let step = Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: String::new() };
-        let mut watch = Watch::new(step, false);
+        Watch::new(Step { kind: ObjectKind::Service, name: "web".to_owned(), change, note: String::new() }, false)
+    }
+
+    fn outcome_after(states: &[&str]) -> Option<Result<(), Failure>> {
+        let mut watch = watch();
         for state in states {
             let service: Service = serde_json::from_value(json!({ "UpdateStatus": { "State": state } })).unwrap();
             watch.observe(Some(&service), &[]);
         }
         watch.outcome
+    }
+
+    #[test]
+    fn crash_loop_fails_a_service_two_minutes_after_its_last_excuse() {
+        let spec = json!({ "Spec": { "TaskTemplate": {}, "Mode": { "Replicated": { "Replicas": 1 } } } });
+        let service: Service = serde_json::from_value(spec).unwrap();
+        let start = Instant::now();
+        let mut watch = watch();
+        watch.observe(Some(&service), &[]);
+        assert!(watch.is_starting());
+
+        for minute in 0..=7 {
+            let task = json!({ "ID": minute.to_string(), "Spec": {}, "Status": { "State": "failed", "Err": "exit" } });
+            let tasks = [serde_json::from_value(task).unwrap()];
+            watch.observe(Some(&service), &tasks);
+            assert!(!watch.is_starting() && !watch.has_failed());
+
+            if minute <= 5 {
+                watch.excuse_crashes();
+            }
+            watch.check_crashes(start + Duration::from_mins(minute), &service, &tasks);
+        }
+        assert!(watch.failure_message().unwrap().contains("The service stays"));
     }
 
     #[test]
