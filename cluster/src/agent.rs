@@ -77,7 +77,6 @@ use containers::Containers;
 use guard::Guard;
 use homes::HostPaths;
 use identity::Position;
-use ports::ServingBases;
 use preparation::Preparation;
 use removed_writers::RemovedWriters;
 use restart::Restart;
@@ -179,7 +178,6 @@ pub struct Agent {
     removed_writers: RemovedWriters,
     start_failures: StartFailures,
     takeover: Takeover,
-    serving_bases: ServingBases,
     /// The waiting slots, as they were last reported.
     waits: Waits,
     /// Whether the last reconciliation has missed a key. The arrival of a key does not change the plan.
@@ -224,7 +222,6 @@ impl Agent {
             removed_writers: RemovedWriters::default(),
             start_failures: StartFailures::default(),
             takeover: Takeover::default(),
-            serving_bases: ServingBases::new(),
             waits: Waits::new(),
             stopped_slots: BTreeSet::new(),
             held_volumes: BTreeSet::new(),

@@ -116,6 +116,11 @@ impl RolloutId {
         Self(hash::rank64("rollout", &[&author.0, &epoch.to_be_bytes(), &counter.to_be_bytes()]))
     }
 
+    /// Returns the id under which the first version of a service is monitored.
+    pub fn of_creation(service: &ServiceId) -> Self {
+        Self(hash::rank64("rollout-creation", &[&service.0]))
+    }
+
     /// Returns the direction of the update to the new revision.
     pub fn forward(self) -> RolloutDirection {
         RolloutDirection(self.0)

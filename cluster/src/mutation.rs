@@ -155,6 +155,10 @@ mutations! {
         RebalancedAtOnce,
         /// Placement ignores the tasks that keep running in pending slots.
         StrandedIgnored,
+        /// An update completes although a replica has no node.
+        BlockedSlotsIgnored,
+        /// A first version counts as working without proof.
+        FirstVersionTrusted,
     }
     sequences {
         /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
@@ -199,6 +203,8 @@ mutations! {
         FailoverDelayIgnored,
         /// The blocks, reports and keys of removed nodes are kept forever.
         RemovedNodesKept,
+        /// A late failure rolls back a version that has worked.
+        WorkedVersionRolledBack,
     }
 }
 

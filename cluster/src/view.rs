@@ -39,7 +39,7 @@ use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::table::Table;
-use crate::intent::model::update::{Authority, Verdict};
+use crate::intent::model::update::{Authority, Outcome, Verdict};
 use crate::intent::model::verbatim::Settings;
 use crate::intent::model::volume::Identity;
 use crate::intent::model::volume_data::CreatedVolumes;
@@ -95,6 +95,8 @@ pub struct Views {
     pub services: Services,
     /// The rollout progress of each service that has had a rollout.
     pub rollouts: BTreeMap<ServiceId, RolloutView>,
+    /// The services whose first version has not worked yet. Read [`Self::outcome`] instead.
+    pub unproven_creations: BTreeSet<ServiceId>,
     /// The nodes that were removed, each with the node that removed it. A node that has left permanently maps to
     /// itself.
     ///
@@ -199,6 +201,8 @@ pub struct Views {
 pub struct RolloutView {
     /// Whether the rollout is still running, or how it ended.
     pub verdict: Verdict,
+    /// See [`Outcome::has_worked`].
+    pub has_worked: bool,
     /// One of the tasks whose failure ended the rollout.
     pub task: Option<TaskId>,
     /// The time of the verdict, in milliseconds since the Unix epoch on its author's clock.
@@ -208,10 +212,12 @@ pub struct RolloutView {
     pub written_since: bool,
     /// The authority with which the verdict was written.
     pub authority: Authority,
-    /// The number of assigned slots.
+    /// The number of slots that the rollout has to update.
     pub slots: u32,
     /// The number of slots that run the new revision and are stable.
     pub arrived: u32,
+    /// The number of slots that have no node, or whose host cannot start the new revision.
+    pub blocked: u32,
     /// The number of slots that have failed.
     pub failed: u32,
     pub canary: Option<Canary>,
@@ -328,6 +334,19 @@ impl Views {
         self.rollouts.get(service).map_or(Verdict::Completed, |rollout| rollout.verdict)
     }
 
+    /// Returns the verdict on a service's current version, and whether that version has worked.
+    pub fn outcome(&self, service: &ServiceId) -> Outcome {
+        match self.rollouts.get(service) {
+            Some(rollout) => Outcome { verdict: rollout.verdict, has_worked: rollout.has_worked },
+            None => Outcome { verdict: Verdict::Completed, has_worked: !self.unproven_creations.contains(service) },
+        }
+    }
+
+    /// See [`Outcome::has_worked`].
+    pub fn has_worked(&self, service: &ServiceId) -> bool {
+        self.outcome(service).has_worked
+    }
+
     /// Returns the specs from which a service may still start tasks. See [`Service::in_use`].
     pub fn in_use<'a>(&self, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> + use<'a> {
         service.in_use(self.verdict(&service.id))
@@ -341,13 +360,13 @@ impl Views {
     /// Returns the canary that holds back a service's rollout.
     pub fn undecided_canary(&self, service: &ServiceId) -> Option<Canary> {
         let rollout = self.rollouts.get(service)?;
-        rollout.canary.filter(|canary| canary.is_undecided(rollout.verdict))
+        rollout.canary.filter(|canary| canary.is_undecided(self.outcome(service)))
     }
 
     /// Returns the version to which `service rollback` would return. See [`Service::rollback_target`].
     pub fn rollback_target(&self, service: &Service, to: Option<u64>) -> Option<Kept> {
         let canary = self.rollouts.get(&service.id).and_then(|rollout| rollout.canary);
-        service.rollback_target(to, self.verdict(&service.id), canary)
+        service.rollback_target(to, self.outcome(&service.id), canary)
     }
 
     /// Returns the secrets or the configs.

@@ -94,8 +94,7 @@ impl Agent {
 /// A slot that has moved away keeps nothing here, or two updates that trade nodes would wait for each other.
 fn may_return(task: &Task, own: &NodeId, cluster: StateRef<'_>) -> bool {
     let Some(service) = cluster.intent.service(&task.report.service) else { return false };
-    service.rollout.is_some()
-        && cluster.intent.verdict(service) == Verdict::Progressing
+    cluster.intent.outcome(service) == Verdict::Progressing.into()
         && service.base().is_some_and(|base| base.revision == task.report.revision)
         && cluster.plan.assignments.get(&task.slot()) == Some(own)
 }

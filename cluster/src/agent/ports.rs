@@ -1,9 +1,8 @@
-//! Fails an update whose tasks listen only at a loopback address, although the previous revision was reachable.
+//! Fails a new version whose tasks listen only at a loopback address.
 //!
 //! A health check runs inside the task, so it passes even if the server listens only on 127.0.0.1. See
 //! `docs/internals/rollouts.md#closed-ports`.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -12,9 +11,10 @@ use core::time::Duration;
 use super::rolling::{Goals, wake};
 use super::{Agent, AgentAction};
 use crate::clock::{Instant, Now};
-use crate::id::{ServiceId, TaskId};
+use crate::id::TaskId;
 use crate::intent::model::service::Service;
 use crate::plan::StateRef;
+use crate::plan::rollout::Goal;
 use crate::reports::NodeReport;
 use crate::reports::symptoms::{PORT_NOT_LISTENING, Symptom, is_ignored};
 use crate::reports::task::TaskState;
@@ -24,10 +24,7 @@ const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a closed port is checked. Symptoms do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the base revision of each update has listened on any port. A stop-first update may stop its last task.
-pub(super) type ServingBases = BTreeMap<(ServiceId, u64), bool>;
-
-/// How long a task of an update has listened only at a loopback address.
+/// How long a task of a new version has listened only at a loopback address.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PortCheck {
     on_loopback_since: Option<Instant>,
@@ -53,33 +50,19 @@ impl PortCheck {
 }
 
 impl Agent {
-    /// Checks the ports of the running tasks of updates. A task's monitor period does not run while it is on loopback.
+    /// Checks the ports of the tasks of new versions. A task's monitor period does not run while it is on loopback.
     ///
     /// A failure stops no task, because a database may be converting its files. Only a rollback does that.
     pub(super) fn watch_ports<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         let Some(own) = cluster.reports.of(&self.own) else { return };
-        self.serving_bases.retain(|(id, base), _| {
-            cluster.intent.service(id).and_then(|service| checked_base(service, goals)) == Some(*base)
-        });
-
         let mut failed = Vec::new();
         for task in self.tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
             let is_running = task.report.state == TaskState::Running;
 
-            let mut waits = false;
-            if let Some(base) = checked_base(service, goals) {
-                let key = (service.id, base);
-                if self.serving_bases.get(&key) != Some(&true) {
-                    self.serving_bases.extend(is_serving(cluster, service.id, base).map(|serves| (key, serves)));
-                }
-
-                // This daemon may have seen no task of the base, as after a reboot.
-                let was_reachable = self.serving_bases.get(&key) != Some(&false);
-                let is_checked = is_running && task.report.revision == goals.of(service).target.revision;
-                waits = is_checked && was_reachable && task.ports.waits(now.mono, task.report.id, own);
-            }
-
+            let waits = is_running
+                && is_checked(service, &goals.of(service), task.report.revision)
+                && task.ports.waits(now.mono, task.report.id, own);
             if waits {
                 task.running_since = None;
                 wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
@@ -106,18 +89,11 @@ impl Agent {
     }
 }
 
-/// Returns the base revision of an update whose ports are checked. A rollback is not checked.
-fn checked_base<'a>(service: &'a Service, goals: &mut Goals<'a>) -> Option<u64> {
-    let base = goals.of(service).base?;
-    let is_update = service.rollout.is_some_and(|rollout| !rollout.backward) && !service.spec.mode.is_job();
-    (is_update && !is_ignored(&service.spec.labels, PORT_NOT_LISTENING)).then_some(base.revision)
-}
-
-/// Returns whether a task of a revision listens on any port, or `None` if no such task is known.
-fn is_serving(cluster: StateRef<'_>, service: ServiceId, revision: u64) -> Option<bool> {
-    let listeners = cluster.reports.iter().flat_map(|(_, report)| {
-        let tasks = report.tasks_in(service, 0..=u32::MAX).filter(|task| task.revision == revision);
-        tasks.filter_map(|task| report.listening.get(&task.id))
-    });
-    listeners.map(|listeners| !listeners.is_empty()).max()
+/// Returns `true` if the tasks of a revision must be reachable to pass. A rollback is not checked.
+fn is_checked(service: &Service, goal: &Goal<'_>, revision: u64) -> bool {
+    let is_rollback = service.rollout.is_some_and(|rollout| rollout.backward) || service.failed_update().is_some();
+    goal.proof.is_some()
+        && revision == goal.target.revision
+        && !is_rollback
+        && !is_ignored(&service.spec.labels, PORT_NOT_LISTENING)
 }

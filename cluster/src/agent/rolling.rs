@@ -53,7 +53,7 @@ impl<'a> Goals<'a> {
 
     /// Returns the service's goal.
     pub(super) fn of(&mut self, service: &'a Service) -> Goal<'a> {
-        *self.goals.entry(service.id).or_insert_with(|| Goal::of(service, self.cluster.intent.verdict(service)))
+        *self.goals.entry(service.id).or_insert_with(|| Goal::of(service, self.cluster.intent.outcome(service)))
     }
 
     /// Returns `true` if the rollout's watermark has reached a slot, so that the slot's task may be replaced.
@@ -172,14 +172,16 @@ impl Agent {
         let mut outdated = BTreeSet::new();
         for task in self.tasks.values() {
             let Some(service) = cluster.intent.service(&task.report.service) else { continue };
-            // The base also outlasts a completion that no task has proven.
-            let goal = Goal::of(service, cluster.intent.proven_verdict(service));
-            let (Some(rollout), Some(_)) = (service.rollout, goal.base) else { continue };
+            // The base also outlasts a completion that has not worked.
+            let outcome = cluster.intent.outcome(service);
+            if outcome.has_worked || service.other_base().is_none() {
+                continue;
+            }
 
             // A task that could not be started has changed no data, and an exit may belong to an earlier rollout.
             let is_running = task.report.state == TaskState::Running;
-            let is_of_rollout = task.trial.is_some_and(|trial| trial.direction == rollout.id.forward());
-            if task.report.revision != goal.target.revision {
+            let is_of_rollout = task.trial.is_some_and(|trial| trial.direction == service.rollout_id().forward());
+            if task.report.revision != service.revision {
                 if is_running {
                     outdated.insert(task.slot());
                 }
@@ -213,15 +215,13 @@ impl Agent {
 
             // After the rollout has ended, a task can still prove the revision, but its exit no longer counts.
             let goal = goals.of(service);
-            let direction = goal.direction().or_else(|| cluster.intent.awaited_proof(service));
-            let Some(direction) = direction else { continue };
+            let Some(direction) = goal.proof else { continue };
             if task.report.revision != goal.target.revision || task.report.proven == Some(direction) {
                 continue;
             }
 
-            let delay = Duration::from_millis(goal.config.delay_ms);
             let monitor = Duration::from_millis(goal.config.monitor_ms);
-            let times = [goals.probation(service), monitor].map(|time| time + delay);
+            let times = [goals.probation(service), monitor].map(|time| time + goal.delay);
             let times = if mutation::on(Mutation::MonitorIgnored) { [Duration::ZERO; 2] } else { times };
             let dues = times.map(|time| task.due(time));
 

@@ -29,6 +29,7 @@ pub(crate) struct RolloutController {
 struct Changes {
     specs: u64,
     verdicts: u64,
+    format: u16,
     members: u64,
     trust: u64,
     running: u64,
@@ -44,6 +45,7 @@ impl RolloutController {
         let changes = Changes {
             specs: ctx.intent.spec_changes(),
             verdicts: ctx.intent.verdict_changes(),
+            format: ctx.intent.format(),
             members: ctx.membership.plan_changes(),
             trust: ctx.intent.trust_changes(),
             running: ctx.reports.running_changes(),
@@ -66,7 +68,7 @@ impl RolloutController {
 
         let mut rulings: Vec<Ruling> =
             proposed.into_iter().filter_map(|ruling| verdicts::permitted(ctx, ruling)).collect();
-        // A resumption comes last, so that it overrides a late completion and the failures are judged again.
+        // A resumption comes last, so that it overrides the completion of a pause and the failures are judged again.
         rulings.extend(verdicts::resumptions(ctx));
         for ruling in &rulings {
             verdicts::write(ctx, ruling);
@@ -89,23 +91,23 @@ impl RolloutController {
             return;
         }
 
-        for rollout in ctx.intent.awaiting_verdict().filter_map(|service| service.rollout) {
-            let cached = previous.get(&rollout.id).copied().filter(is_still_valid);
-            if let Some(owner) = cached.or_else(|| owner(ctx, rollout.id)) {
-                self.owners.insert(rollout.id, owner);
+        for id in ctx.intent.awaiting_verdict().map(Service::rollout_id) {
+            let cached = previous.get(&id).copied().filter(is_still_valid);
+            if let Some(owner) = cached.or_else(|| owner(ctx, id)) {
+                self.owners.insert(id, owner);
             }
         }
     }
 
     /// Returns the new verdict on a service's rollout, if there is one and this node owns the rollout.
     fn ruling(&self, ctx: &Context, service: &Service) -> Option<Ruling> {
-        let id = service.rollout?.id;
+        let id = service.rollout_id();
         if self.owners.get(&id) != Some(&ctx.own) {
             return None;
         }
 
         debug_assert_eq!(owner(ctx, id), Some(ctx.own), "the cached owner must match the current members");
-        rollout::ruling(service, ctx.intent.verdict(service), ctx.state())
+        rollout::ruling(service, ctx.state())
     }
 }
 

@@ -29,7 +29,8 @@ fn has_reported(ctx: &Context, node: &NodeId) -> bool {
 }
 
 fn blames_update(ruling: &Ruling) -> bool {
-    matches!(ruling.verdict, Verdict::Paused | Verdict::RolledBack)
+    // A rollback that has worked was decided by an earlier verdict.
+    ruling.verdict == Verdict::Paused || (ruling.verdict == Verdict::RolledBack && !ruling.outcome().has_worked)
 }
 
 /// Returns `true` if a verdict blames the update, although this node may be about to find that it is cut off.
@@ -70,7 +71,7 @@ pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
     }
 
     let paused = ctx.intent.provisional_pauses();
-    paused.map(|(_, ruling)| Ruling { verdict: Verdict::Progressing, task: None, ..*ruling }).collect()
+    paused.map(|(_, ruling)| Ruling { verdict: Verdict::Progressing, task: None, ..ruling }).collect()
 }
 
 /// Writes a verdict together with what this node knows.

@@ -27,7 +27,7 @@ use super::model::service::container::VolumeName;
 use super::model::service::merge::Branch;
 use super::model::stored::StoredService;
 use super::model::table::Table;
-use super::model::update::{Ruling, Verdict};
+use super::model::update::{Outcome, Ruling, Verdict};
 use super::model::verbatim::Settings;
 use super::model::volume::{self, Claim};
 use super::model::volume_data::CreatedVolumes;
@@ -70,8 +70,8 @@ pub(super) struct Served {
     completions: BTreeMap<ServiceId, BTreeMap<[u8; 16], Completions>>,
     /// The merged runs of each scheduled job.
     runs: BTreeMap<ServiceId, Runs>,
-    /// The services whose rollout is still in progress.
-    rolling: BTreeSet<ServiceId>,
+    /// The services on which another verdict can follow.
+    undecided: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
     pub(super) image_tags: ImageTags,
     pub(super) backups: Backups,
@@ -123,15 +123,8 @@ impl Served {
         self.rulings.get(&(*service, rollout)).copied()
     }
 
-    pub(super) fn rolling(&self) -> impl Iterator<Item = &ServiceId> {
-        self.rolling.iter()
-    }
-
-    /// Returns the selected verdicts on current rollouts, with their services.
-    pub(super) fn current_rulings(&self, selects: fn(&Ruling) -> bool) -> impl Iterator<Item = (&Service, &Ruling)> {
-        let found = self.rulings.values().map(|(ruling, _)| ruling).filter(move |ruling| selects(ruling));
-        let found = found.filter_map(|ruling| Some((self.service(&ruling.service)?, ruling)));
-        found.filter(|(service, ruling)| service.rollout.is_some_and(|rollout| rollout.id == ruling.rollout))
+    pub(super) fn undecided(&self) -> impl Iterator<Item = &ServiceId> {
+        self.undecided.iter()
     }
 
     pub(super) fn volumes(&self) -> &BTreeMap<VolumeName, NodeId> {
@@ -246,21 +239,16 @@ impl Served {
         self.features.refresh(name, self.services.get(name));
 
         for id in before.into_iter().chain(after) {
-            self.refresh_rolling(&id);
+            self.refresh_undecided(&id);
         }
         needs
     }
 
-    /// Records whether a service's rollout is in progress.
-    fn refresh_rolling(&mut self, id: &ServiceId) {
-        let rollout =
-            self.service(id).filter(|service| !service.spec.mode.is_job()).and_then(|service| service.rollout);
-        let verdict = rollout.map(|rollout| self.ruling(id, rollout.id).map_or_default(|(ruling, _)| ruling.verdict));
-
-        if verdict.is_some_and(Verdict::is_open) {
-            self.rolling.insert(*id);
+    fn refresh_undecided(&mut self, id: &ServiceId) {
+        if self.service(id).is_some_and(|service| !self.outcome(service).is_final()) {
+            self.undecided.insert(*id);
         } else {
-            self.rolling.remove(id);
+            self.undecided.remove(id);
         }
     }
 
@@ -282,7 +270,7 @@ impl Served {
             Some(greatest) => self.rulings.insert(rollout, greatest),
             None => self.rulings.remove(&rollout),
         };
-        self.refresh_rolling(&rollout.0);
+        self.refresh_undecided(&rollout.0);
     }
 
     fn replace_service(&mut self, name: &str, register: &Register) -> Option<u16> {
@@ -339,8 +327,9 @@ impl Served {
             match service_of(value) {
                 Some((service, newer)) if service.id == winner.id && service.spec.name == winner.spec.name => {
                     needs = needs.max(newer);
-                    let ended = self.proven_verdict(&service).ended();
-                    branches.push(Branch::new(service, version, ended));
+                    // The verdict on a first version is deleted by a concurrent update, and needs format 19.
+                    let outcome = if service.rollout.is_some() { self.outcome(&service) } else { Outcome::DONE };
+                    branches.push(Branch::new(service, version, outcome.ended()));
                 }
                 Some(_) | None => has_other_service = true,
             }
@@ -375,16 +364,20 @@ impl Served {
     }
 
     pub(super) fn verdict(&self, service: &Service) -> Verdict {
-        match service.rollout {
-            None => Verdict::Completed,
-            Some(_) if service.spec.mode.is_job() => Verdict::Completed,
-            Some(rollout) => self.ruling(&service.id, rollout.id).map_or_default(|(ruling, _)| ruling.verdict),
-        }
+        if service.rollout.is_some() { self.outcome(service).verdict } else { Verdict::Completed }
     }
 
-    pub(super) fn proven_verdict(&self, service: &Service) -> Verdict {
-        let ruling = service.rollout.and_then(|rollout| self.ruling(&service.id, rollout.id));
-        if ruling.is_some_and(|(ruling, _)| ruling.is_unproven) { Verdict::Progressing } else { self.verdict(service) }
+    pub(super) fn outcome(&self, service: &Service) -> Outcome {
+        if service.spec.mode.is_job() {
+            return Outcome::DONE;
+        }
+
+        match self.ruling(&service.id, service.rollout_id()) {
+            Some((ruling, _)) => ruling.outcome(),
+            None if service.rollout.is_some() => Verdict::Progressing.into(),
+            // Without a rollout, the history has only versions with the same tasks.
+            None => Outcome { verdict: Verdict::Completed, has_worked: service.base().is_some() },
+        }
     }
 
     /// A worker's write to its own register can only record that it has left. It never changes the node's spec.

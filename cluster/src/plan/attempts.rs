@@ -22,7 +22,7 @@ pub fn known<'a>(reports: &'a Reports, service: &Service, slot: u32, revision: u
 /// Returns `true` if a slot's attempts are still needed, because the slot should run this revision or may return to
 /// it.
 pub fn matter(intent: &Intent, service: &Service, slot: u32, revision: u64, attempts: &Attempts) -> bool {
-    let goal = Goal::of(service, intent.verdict(service));
+    let goal = Goal::of(service, intent.outcome(service));
     let may_run = goal.target.revision == revision || goal.base.is_some_and(|base| base.revision == revision);
     // Job completions are recorded in intent instead.
     let is_completed_job =
@@ -44,7 +44,7 @@ pub(super) fn finished_slots(
     for service in services.iter().filter(|input| input.pinned).filter_map(|input| intent.service(&input.id)) {
         let reported = reports.iter().flat_map(|(_, report)| report.attempts_in(service.id, 0..=u32::MAX));
         for &((id, slot, revision), _) in reported.filter(|(_, attempts)| attempts.is_over()) {
-            let is_target = Goal::of(service, intent.verdict(service)).target.revision == revision;
+            let is_target = Goal::of(service, intent.outcome(service)).target.revision == revision;
             if is_target && known(reports, service, slot, revision).is_some_and(Attempts::is_over) {
                 finished.insert((id, slot));
             }

@@ -5,7 +5,7 @@
 use alloc::vec::Vec;
 
 use super::StateRef;
-use super::rollout::{Goal, Progress, Watermark, passes_over};
+use super::rollout::{Goal, Step, Tally, Watermark, passes_over};
 use crate::intent::Intent;
 use crate::intent::model::canary::{Canary, Comparison, MILLION, Phase, Policy};
 use crate::intent::model::service::{Mode, Service};
@@ -143,13 +143,12 @@ pub fn next_phase(
 
 /// Returns `true` if there is a canary task, and all canaries that have a node have passed their monitor period.
 fn is_ready(service: &Service, policy: &Policy, cluster: StateRef<'_>) -> bool {
-    let goal = Goal::of(service, Verdict::Progressing);
-    let progress = Progress::of(service, &goal, cluster);
+    let goal = Goal::of(service, Verdict::Progressing.into());
+    let tally = Tally::of(service, &goal, cluster);
     let limit = slots(service, policy, &goal, cluster);
 
-    let canaries = progress.slots.keys().filter(|slot| limit.includes(**slot) && !progress.skipped.contains(*slot));
-    let mut canaries = canaries.peekable();
-    progress.failed.is_empty() && canaries.peek().is_some() && canaries.all(|slot| progress.proven.contains(slot))
+    let mut canaries = tally.steps.iter().filter(|(slot, step)| limit.includes(**slot) && **step != Step::Blocked).peekable();
+    tally.failures.slots.is_empty() && canaries.peek().is_some() && canaries.all(|(_, step)| *step == Step::Passed)
 }
 
 /// Returns `true` if a task of the new revision has failed lately. The monitor period misses a slow crash loop.

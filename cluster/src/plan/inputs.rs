@@ -76,7 +76,7 @@ fn needs_host(intent: &Intent, service: &Service) -> bool {
 /// Returns `true` while a forced update rebalances a service that needs its hosts. Other services do not have to move
 /// during the update, because they are rebalanced after it.
 pub(crate) fn is_spread_by_force(intent: &Intent, service: &Service) -> bool {
-    intent.verdict(service) == Verdict::Progressing
+    intent.outcome(service) == Verdict::Progressing.into()
         && intent.undecided_canary(service).is_none()
         && needs_host(intent, service)
         && service.is_forced_update()

@@ -25,7 +25,7 @@ pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
     }
 
     // A rollout already replaces as many tasks as the parallelism allows. In a forced update, it paces the moves too.
-    if service.base().is_some() && intent.verdict(service).is_open() {
+    if service.base().is_some() && intent.outcome(service).is_moving() {
         return Some(if is_spread_by_force(intent, service) { u32::MAX } else { 0 });
     }
 

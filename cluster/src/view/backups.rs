@@ -29,13 +29,13 @@ impl Views {
     /// A restore must neither repeat an update that has failed nor promote a canary. But if only the new release
     /// serves, the backups of the volumes have its data, whatever the verdict says.
     pub fn saved_spec(&self, service: &Service) -> ServiceSpec {
-        let verdict = self.verdict(&service.id);
+        let outcome = self.outcome(&service.id);
         let tasks = self.tasks_of(&service.id).iter().map(|task| &task.report);
         let mut running = tasks.filter(|task| task.state == TaskState::Running);
 
         let is_replaced =
             running.clone().all(|task| task.revision == service.revision) && running.any(|task| task.proven.is_some());
-        if is_replaced { service.spec.clone() } else { service.last_working(verdict).into_owned() }
+        if is_replaced || outcome.verdict.is_completed() { service.spec.clone() } else { service.last_working(outcome).into_owned() }
     }
 }
 

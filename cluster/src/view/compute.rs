@@ -21,7 +21,7 @@ use crate::intent::model::service::Service;
 use crate::intent::model::update::Authority;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
-use crate::plan::rollout::{Goal, Progress};
+use crate::plan::rollout::{Goal, Step, Tally};
 use crate::plan::{self, StateRef};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
@@ -52,6 +52,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         blocks: cluster.plan.blocks.clone(),
         services: reported.decrypted.services.clone(),
         rollouts: rollouts(cluster),
+        unproven_creations: unproven_creations(cluster),
         removed: cluster.intent.out().clone(),
         nodes: cluster.intent.nodes().clone(),
         node_times: Arc::clone(cluster.intent.node_times()),
@@ -134,20 +135,25 @@ fn rollouts(cluster: StateRef<'_>) -> BTreeMap<ServiceId, RolloutView> {
     services.map(|service| (service.id, rollout(cluster, service))).collect()
 }
 
+fn unproven_creations(cluster: StateRef<'_>) -> BTreeSet<ServiceId> {
+    cluster.intent.awaiting_verdict().filter(|service| service.rollout.is_none()).map(|service| service.id).collect()
+}
+
 fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
-    let verdict = cluster.intent.verdict(service);
+    let outcome = cluster.intent.outcome(service);
     let ruling = cluster.intent.ruling(service);
 
-    // Progress is computed only while the rollout is running.
-    let progress = if verdict.is_open() {
-        Progress::of(service, &Goal::of(service, verdict), cluster)
+    // The slots are counted only while the rollout is open.
+    let tally = if outcome.verdict.is_open() {
+        Tally::of(service, &Goal::of(service, outcome), cluster)
     } else {
-        Progress::default()
+        Tally::default()
     };
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
 
     RolloutView {
-        verdict,
+        verdict: outcome.verdict,
+        has_worked: outcome.has_worked,
         task: ruling.and_then(|(ruling, _)| ruling.task),
         ruled_ms: ruling.map(|(_, stamp)| stamp.wall_ms),
         written_since: ruling.is_some_and(|(ruling, stamp)| match ruling.basis {
@@ -155,9 +161,10 @@ fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
             None => updated_since(cluster, service, stamp),
         }),
         authority: ruling.map_or(Authority::Full, |(ruling, _)| ruling.rank().0),
-        slots: count(progress.slots.len()),
-        arrived: count(progress.arrived.len()),
-        failed: count(progress.failed.len()),
+        slots: count(tally.steps.len()),
+        arrived: count(tally.count(&[Step::Stable, Step::Passed])),
+        blocked: count(tally.count(&[Step::Blocked])),
+        failed: count(tally.failures.slots.len()),
         canary: cluster.intent.canary(service),
     }
 }

@@ -1,4 +1,4 @@
-//! Tests updates to a revision that listens only at a loopback address.
+//! Tests new versions that listen only at a loopback address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -138,12 +138,11 @@ fn release_on_loopback_does_not_complete_after_a_reboot() {
 }
 
 #[test]
-fn only_a_move_to_loopback_holds_an_update_back() {
+fn only_a_port_on_loopback_holds_an_update_back() {
     let mut ignored = web(1, true);
     ignored.labels.insert(IGNORE_LABEL.to_owned(), "crash-loop, port-not-listening".to_owned());
 
     for (spec, old, new) in [
-        (web(1, true), Binding::Loopback, Binding::Loopback),
         (web(1, false), Binding::Reachable, Binding::Nothing),
         (web(1, true), Binding::Reachable, Binding::Nothing),
         (ignored, Binding::Reachable, Binding::Loopback),
@@ -152,4 +151,25 @@ fn only_a_move_to_loopback_holds_an_update_back() {
         run(&mut world, 15, old, new);
         assert_eq!(outcome(&mut world), (Verdict::Completed, 0));
     }
+}
+
+#[test]
+fn first_version_on_loopback_has_not_worked() {
+    let mut world = World::settled(2);
+    world.apply(0, Command::CreateService(web(1, true))).unwrap();
+    run(&mut world, 40, Binding::Loopback, Binding::Loopback);
+    assert!(!world.outcome(0).has_worked);
+    assert!(world.views(0).tasks.iter().any(|task| task.report.error.contains("port 80")));
+
+    run(&mut world, 10, Binding::Reachable, Binding::Reachable);
+    assert!(world.outcome(0).has_worked);
+}
+
+#[test]
+fn update_that_leaves_the_server_on_loopback_fails() {
+    let mut spec = web(1, true);
+    spec.update.failure_action = FailureAction::Rollback;
+    let mut world = updating(spec, Binding::Loopback);
+    run(&mut world, 60, Binding::Loopback, Binding::Loopback);
+    assert_eq!(outcome(&mut world), (Verdict::Paused, 0));
 }

@@ -342,6 +342,7 @@ fn ruling() -> Ruling {
         canary: Default::default(),
         basis: None,
         is_unproven: false,
+has_worked_early: false,
     }
 }
 
@@ -368,6 +369,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         zone_vectors(),
         origin_vectors(),
         vec![("value unproven", extension::encode(&Ruling { is_unproven: true, ..ruling() }))],
+        vec![("value worked early", extension::encode(&Ruling { has_worked_early: true, ..ruling() }))],
         deployment_vectors(),
         end_vectors(),
         tmpfs_owner_vectors(),

@@ -183,7 +183,7 @@ fn stack_rollback_skips_every_release_that_did_not_finish() {
         deploy(&mut world, 1, web(2, FailureAction::Pause, pairs));
         fail_release(&mut world, failing);
         assert_ne!(world.verdict(0), Verdict::Completed);
-        assert_eq!(world.only_service(0).last_working(world.verdict(0)).task.env, ["1"]);
+        assert_eq!(world.only_service(0).last_working(world.outcome(0)).task.env, ["1"]);
 
         deploy(&mut world, 2, web(3, FailureAction::Pause, pairs));
         world.run(MINUTE);

@@ -31,6 +31,7 @@ mod objects;
 mod pauses;
 mod placement;
 mod plugins;
+mod outcomes;
 mod progress;
 mod published;
 mod rebalancing;

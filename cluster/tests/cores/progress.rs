@@ -174,7 +174,8 @@ fn completion_without_a_working_task_proves_nothing() {
 
 #[test]
 fn release_that_was_deployed_without_replicas_is_proven_later() {
-    let mut world = running(1, 0, |_| {});
+    let mut world = running(1, 1, |_| {});
+    world.update(0, |spec| spec.replicas = 0);
     world.update(0, |spec| set_release(spec, 2));
     world.update(0, |spec| spec.replicas = 3);
     world.run(Duration::from_secs(2));

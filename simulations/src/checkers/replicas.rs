@@ -98,7 +98,7 @@ impl Waits {
     /// without a rollout.
     fn is_queued(&self, core: &Cluster, (id, number): SlotKey) -> bool {
         let ahead = self.without_room.range((id, 0)..(id, number)).count();
-        let goal = core.intent().service(&id).map(|service| Goal::of(service, core.intent().verdict(service)));
+        let goal = core.intent().service(&id).map(|service| Goal::of(service, core.intent().outcome(service)));
         goal.is_some_and(|goal| (1..=ahead).contains(&(goal.config.parallelism as usize)))
     }
 }
@@ -316,20 +316,20 @@ fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
 /// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.
 fn is_passed_over(core: &Cluster, id: &ServiceId, node: &NodeId) -> bool {
     core.intent().service(id).is_some_and(|service| {
-        rollout::passes_over(service, &Goal::of(service, core.intent().verdict(service)), core.state(), node)
+        rollout::passes_over(service, &Goal::of(service, core.intent().outcome(service)), core.state(), node)
     })
 }
 
 /// Returns `true` if a service is in an unfinished update from a flawed revision.
 fn has_flawed_base(core: &Cluster, id: &ServiceId) -> bool {
-    let base = core.intent().service(id).and_then(|service| Goal::of(service, core.intent().verdict(service)).base);
+    let base = core.intent().service(id).and_then(|service| Goal::of(service, core.intent().outcome(service)).base);
     base.is_some_and(|base| workload::is_flawed(core, base.task))
 }
 
 /// Returns `true` if a slot has completed or used all attempts in the previous revision of an unfinished update.
 fn has_finished_base(world: &World, core: &Cluster, slot: SlotKey) -> bool {
     let service = core.intent().service(&slot.0);
-    let Some(base) = service.and_then(|service| Goal::of(service, core.intent().verdict(service)).base) else {
+    let Some(base) = service.and_then(|service| Goal::of(service, core.intent().outcome(service)).base) else {
         return false;
     };
 
@@ -341,7 +341,7 @@ fn has_finished_base(world: &World, core: &Cluster, slot: SlotKey) -> bool {
 /// Returns `true` if a service has an open rollout that moves a limited number of slots at once.
 fn is_bounded(core: &Cluster, id: ServiceId) -> bool {
     core.intent().service(&id).is_some_and(|service| {
-        let goal = Goal::of(service, core.intent().verdict(service));
+        let goal = Goal::of(service, core.intent().outcome(service));
         goal.direction().is_some() && goal.config.parallelism > 0
     })
 }
@@ -395,7 +395,7 @@ fn wanted(core: &Cluster) -> BTreeMap<SlotKey, Wanted> {
         let revision = service.revision;
         let task = &service.spec.task;
         // With start-first, the old task keeps running next to a new task that never runs long enough.
-        let goal = Goal::of(service, verdict);
+        let goal = Goal::of(service, core.intent().outcome(service));
         let beside = workload::is_flawed(core, task) && goal.config.order == UpdateOrder::StartFirst;
         // In a paused rollout a slot may run an earlier revision, which may be flawed too.
         let was_flawed = service.history.iter().any(|kept| workload::is_flawed(core, &kept.spec.task));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_cluster::id::RolloutDirection;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
-use shoal_cluster::plan::rollout::{self, Goal, Progress};
+use shoal_cluster::plan::rollout::{self, Goal, Step, Tally};
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::assertions::Assertion;
@@ -59,22 +59,22 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 
 /// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
 fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> bool {
-    !has_manager(world, core) && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
+    !has_manager(world, core) && rollout::ruling(service, core.state()).is_some()
 }
 
 /// Describes the progress of a rollout, for an error message.
 fn state(core: &Cluster, service: &Service) -> String {
     let verdict = core.intent().verdict(service);
-    let goal = Goal::of(service, verdict);
-    let progress = Progress::of(service, &goal, core.state());
+    let goal = Goal::of(service, core.intent().outcome(service));
+    let tally = Tally::of(service, &goal, core.state());
     let watermark = rollout::watermark(service, &goal, core.state());
-    let open = progress.slots.keys().filter(|slot| !progress.arrived.contains(slot) && !progress.failed.contains(slot));
+    let open = tally.steps.iter().filter(|(_, step)| !matches!(step, Step::Passed | Step::Failed));
     let tasks = core.reports().iter().flat_map(|(_, report)| report.tasks.values());
     let tasks = tasks.filter(|task| task.service == service.id && !task.state.is_final());
     let tasks: Vec<_> = tasks.map(|task| (task.slot, task.revision == goal.target.revision, task.state)).collect();
 
     let open = abbreviate(open);
-    let failed = abbreviate(&progress.failed);
+    let failed = abbreviate(&tally.failures.slots);
     let tasks = abbreviate(&tasks);
     format!("{verdict:?}, watermark {watermark:?}, open {open}, failed {failed}, {:?}, tasks {tasks}", goal.config)
 }
@@ -91,7 +91,7 @@ fn abbreviate<T: std::fmt::Debug>(all: impl IntoIterator<Item = T>) -> String {
 fn waits_for_room(world: &World, core: &Cluster, service: &Service) -> bool {
     let assignments = &core.plan().assignments;
     let nodes: BTreeSet<NodeId> = assignments.slots(&service.id).map(|(_, node)| node).collect();
-    let target = Goal::of(service, core.intent().verdict(service)).target.revision;
+    let target = Goal::of(service, core.intent().outcome(service)).target.revision;
 
     let crowded = |node: &&Node| {
         let makes_way = |order: &TaskOrder| order.service == service.id && order.revision != target;
@@ -301,7 +301,7 @@ impl Moves {
 fn goal_at<'a>(nodes: &'a [Node], node: usize, order: &TaskOrder) -> Option<(&'a Service, Goal<'a>)> {
     let core = nodes[node].core()?;
     let service = core.intent().service(&order.service).filter(|service| service.spec.has_slot(order.slot))?;
-    Some((service, Goal::of(service, core.intent().verdict(service))))
+    Some((service, Goal::of(service, core.intent().outcome(service))))
 }
 
 /// Returns `true` if a node may start `order` next to a running task, because the service is start-first. The node may

@@ -69,7 +69,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         Assertion::StartFailures.reach_if(world.nodes[index].has_refused);
         for ((service, revision), _) in report.start_failures.iter().filter(|(_, found)| found.cause == Cause::Host) {
             let Some(service) = core.intent().service(service) else { continue };
-            let goal = Goal::of(service, core.intent().verdict(service));
+            let goal = Goal::of(service, core.intent().outcome(service));
             let mut aims = [Some(goal.target), goal.base].into_iter().flatten();
             let is_flawed = aims.any(|aim| aim.revision == *revision && workload::is_flawed(core, aim.task));
 

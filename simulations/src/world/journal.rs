@@ -76,7 +76,7 @@ impl World {
 
     fn describe_service(&self, core: &Cluster, service: &Service) -> Vec<(&'static str, String)> {
         let verdict = core.intent().verdict(service);
-        let goal = Goal::of(service, verdict);
+        let goal = Goal::of(service, core.intent().outcome(service));
         let spec = &service.spec;
         let assigned = core.plan().assignments.slots(&service.id).map(|(slot, node)| (slot, self.number(&node)));
 

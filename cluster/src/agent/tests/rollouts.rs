@@ -44,6 +44,7 @@ fn rule(world: &mut World, verdict: Verdict) {
         canary: Default::default(),
         basis: None,
         is_unproven: false,
+has_worked_early: false,
     };
     world.intent.write_ruling(1, &ruling);
     world.settle();
@@ -56,6 +57,11 @@ fn newest(world: &World, revision: u64) -> TaskId {
 /// Returns the failures that nodes report for the rollout.
 fn failures(world: &World) -> Vec<Failures> {
     world.reports.failures(&ServiceId([1; 16]), ROLLOUT.forward()).map(|(_, reported)| reported.clone()).collect()
+}
+
+fn arrived_slots(tally: &rollout::Tally) -> BTreeSet<u32> {
+    let arrived = tally.steps.iter().filter(|(_, step)| matches!(step, rollout::Step::Stable | rollout::Step::Passed));
+    arrived.map(|(slot, _)| *slot).collect()
 }
 
 #[test]
@@ -120,7 +126,7 @@ fn only_first_slots_wait_for_the_monitor() {
     assert!(world.own().iter().all(|task| task.state.is_final() || task.stable == Some(ROLLOUT.forward())));
     let ruling = |world: &World| {
         let plan = world.plan();
-        rollout::ruling(&web, Verdict::Progressing, world.cluster(&plan)).map(|ruling| ruling.verdict)
+        rollout::ruling(&web, world.cluster(&plan)).map(|ruling| ruling.verdict)
     };
     assert_eq!(ruling(&world), None, "the last slot is still monitored");
 
@@ -365,8 +371,8 @@ fn rollback_needs_its_own_stability_marks() {
     let arrived = |world: &World| {
         let plan = world.plan();
         let service = world.intent.service(&service.id).expect("the service exists");
-        let goal = rollout::Goal::of(service, Verdict::RolledBack);
-        rollout::Progress::of(service, &goal, world.cluster(&plan)).arrived
+        let goal = rollout::Goal::of(service, Verdict::RolledBack.into());
+        arrived_slots(&rollout::Tally::of(service, &goal, world.cluster(&plan)))
     };
     assert_eq!(arrived(&world), BTreeSet::from([3, 4]), "the slots that were never updated have run long enough");
 
@@ -408,8 +414,8 @@ fn finished_slot_counts_as_arrived() {
 
     let arrived = |world: &World, service: &Service| {
         let plan = world.plan();
-        let goal = rollout::Goal::of(service, Verdict::Progressing);
-        rollout::Progress::of(service, &goal, world.cluster(&plan)).arrived
+        let goal = rollout::Goal::of(service, Verdict::Progressing.into());
+        arrived_slots(&rollout::Tally::of(service, &goal, world.cluster(&plan)))
     };
     world.pass(MONITOR);
     assert_eq!(arrived(&world, &after), BTreeSet::from([1, 2]));

@@ -16,12 +16,12 @@ pub(super) fn promote(ctx: &mut Context, id: ServiceId) -> Result<Receipt, Comma
     let service = ctx.intent.service(&id).ok_or(CommandError::NoSuchService(id))?;
     check_understood(ctx, &Key::service(&service.spec.name))?;
 
-    let verdict = ctx.intent.verdict(service);
+    let outcome = ctx.intent.outcome(service);
     match service.rollout.zip(ctx.intent.canary(service)) {
-        Some((rollout, canary)) if canary.is_undecided(verdict) => {
+        Some((rollout, canary)) if canary.is_undecided(outcome) => {
             verdicts::write(ctx, &ruling(id, rollout.id, Phase::Promoted));
         }
-        Some((_, canary)) if canary.phase == Phase::Promoted && verdict <= Verdict::Completed => {}
+        Some((_, canary)) if canary.phase == Phase::Promoted && outcome.verdict <= Verdict::Completed => {}
         Some(_) | None => return Err(CommandError::NoCanary(service.spec.name.clone())),
     }
     Ok(Receipt::Done)
@@ -76,5 +76,5 @@ fn may_advance(ctx: &Context, service: &Service, current: Phase, next: Phase) ->
 
 fn ruling(service: ServiceId, rollout: RolloutId, canary: Phase) -> Ruling {
     let verdict = if matches!(canary, Phase::Rejected(_)) { Verdict::RolledBack } else { Verdict::Progressing };
-    Ruling { service, rollout, verdict, task: None, canary, basis: None, is_unproven: false }
+    Ruling { canary, ..Ruling::new(service, rollout, verdict.into()) }
 }

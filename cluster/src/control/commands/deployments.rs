@@ -130,7 +130,7 @@ fn recorded<'a>(ctx: &'a Context, object: &Key) -> Option<&'a Deployed> {
 }
 
 fn working_spec(ctx: &Context, service: &Service) -> ServiceSpec {
-    service.last_working(ctx.intent.proven_verdict(service)).into_owned()
+    service.last_working(ctx.intent.outcome(service)).into_owned()
 }
 
 /// Applies [`TaskState::have_completed`] to the reported tasks of a service.

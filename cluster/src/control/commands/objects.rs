@@ -218,7 +218,7 @@ pub(super) fn remove_data(ctx: &mut Context, kind: DataKind, id: &ObjectId) -> R
     check_unused(ctx, kind.word(), &name, mounts_file)?;
     // A rollback can restore the label that names a file of passwords.
     let uses_passwords = |service: &&Service| {
-        let working = service.last_working(ctx.intent.verdict(service));
+        let working = service.last_working(ctx.intent.verdict(service).into());
         https::uses_passwords(ctx, &service.spec, &data) || https::uses_passwords(ctx, &working, &data)
     };
     if let Some(user) = ctx.intent.services().find(uses_passwords) {

@@ -27,7 +27,7 @@ use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt, VersionError};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
-use crate::reports::task::{End, TaskState};
+use crate::plan::rollout;
 use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
@@ -163,14 +163,14 @@ pub(super) fn rollback(
     check_index("service", &name, read_index, current.index)?;
     check_understood(ctx, &Key::service(&name))?;
 
-    let verdict = ctx.intent.verdict(current);
-    let Some(Rollback { version, spec, restrictions }) = current.rollback(to, verdict, ctx.intent.canary(current))
+    let outcome = ctx.intent.outcome(current);
+    let Some(Rollback { version, spec, restrictions }) = current.rollback(to, outcome, ctx.intent.canary(current))
     else {
         return Err(CommandError::NotKept { name, version: to });
     };
 
     if let Some(kept) = restrictions {
-        if verdict == Verdict::Completed && spec.has_settings_of(&current.spec) {
+        if outcome.verdict == Verdict::Completed && spec.has_settings_of(&current.spec) {
             return Err(VersionError::OnlyWidens { version, kept }.into());
         }
         spec.check()?;
@@ -220,7 +220,7 @@ pub(super) fn remove(ctx: &mut Context, id: &ServiceId) -> Result<Receipt, Comma
 pub(super) fn delete(ctx: &mut Context, service: &Service) {
     let entry = ctx.intent.remove_service(ctx.now.wall_ms, &service.spec.name);
     ctx.publish(entry);
-    delete_verdict(ctx, verdict_key(service));
+    delete_verdict(ctx, Some(verdict_key(service)));
 
     let completions = ctx.intent.forget_completions(ctx.now.wall_ms, &service.id, None);
     ctx.publish_all(completions);
@@ -296,7 +296,9 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
 fn force_update_before_move(ctx: &Context, current: &Service, next: &ServiceSpec) -> Option<u64> {
     let base = &current.base()?.spec;
     let constraints = &current.spec.placement.constraints;
-    let is_moving = matches!(ctx.intent.verdict(current), Verdict::Progressing | Verdict::Paused)
+    let outcome = ctx.intent.outcome(current);
+    let is_moving = matches!(outcome.verdict, Verdict::Progressing | Verdict::Paused)
+        && !outcome.has_worked
         && *constraints != base.placement.constraints;
 
     let is_correction = next.placement.constraints != *constraints && next.task == current.spec.task;
@@ -325,24 +327,11 @@ fn excludes_tasks(ctx: &Context, current: &Service, next: &ServiceSpec) -> bool 
     }
 }
 
-/// Returns `true` if a service has tasks that have failed by themselves, and no task that runs or has ended otherwise.
-fn has_only_failed(ctx: &Context, service: &Service) -> bool {
-    let tasks = ctx.reports.iter().flat_map(|(_, report)| report.tasks_in(service.id, 0..=u32::MAX));
-    let mut tried = tasks.filter(|task| task.state >= TaskState::Running || task.is_overdue()).peekable();
-
-    !ctx.plan.inputs().has_down_members
-        && tried.peek().is_some()
-        && tried.all(|task| {
-            task.is_overdue() || (task.outcome() == TaskState::Failed && task.end() != Some(End::Interrupted))
-        })
-}
-
 /// Returns the history of the next version of a service, whose base decides where an automatic rollback goes.
 fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_update: bool) -> Vec<Kept> {
-    let verdict = ctx.intent.verdict(current);
-    // The first version has no rollout, and therefore no verdict that could say whether it has worked.
-    let is_broken = current.rollout.is_none() && has_only_failed(ctx, current);
-    let ended = if is_broken { Ended::Replaced } else { ctx.intent.proven_verdict(current).ended() };
+    let outcome =
+        if starts_update { rollout::outcome_when_replaced(current, ctx.state()) } else { ctx.intent.outcome(current) };
+    let ended = outcome.ended();
     let is_repeated = match current.failed_update() {
         // A rollback that keeps secrets or restrictions has added a version, so the history may exceed its limits.
         Some(_) if !current.kept_secrets.is_empty() || current.keeps_restrictions => false,
@@ -360,7 +349,7 @@ fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_upd
 
     // Nothing has protected the secrets of a base that was out of use. Without a base, a failed update pauses.
     if let Some(base) = history.iter().find(|kept| kept.ended == Ended::Completed).map(|base| &base.spec)
-        && current.in_use(verdict).all(|used| used.task != base.task)
+        && current.in_use(outcome.verdict).all(|used| used.task != base.task)
         && contents::check_stored(ctx, base).and_then(|()| objects::check_references(ctx, base)).is_err()
     {
         for kept in history.iter_mut().filter(|kept| kept.ended == Ended::Completed) {
@@ -429,7 +418,7 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     }
 
     let previous = ctx.intent.service(&service.id);
-    let obsolete_verdict = previous.filter(|previous| previous.rollout != service.rollout).and_then(verdict_key);
+    let obsolete_verdict = previous.filter(|previous| previous.rollout != service.rollout).map(verdict_key);
 
     let entry = ctx.intent.write_service(ctx.now.wall_ms, &service);
     ctx.publish(entry);
@@ -467,6 +456,6 @@ fn delete_verdict(ctx: &mut Context, key: Option<Key>) {
     }
 }
 
-fn verdict_key(service: &Service) -> Option<Key> {
-    service.rollout.map(|rollout| Key::verdict(&service.id, rollout.id))
+fn verdict_key(service: &Service) -> Key {
+    Key::verdict(&service.id, service.rollout_id())
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::service::https::HTTPS_LABEL;
 use super::service::{Service, ServiceSpec, SpecError};
-use super::update::{DELAY_MS_MAX, Verdict};
+use super::update::{DELAY_MS_MAX, Outcome, Verdict};
 use crate::intent::Intent;
 
 /// The service label with the number of tasks that are updated first.
@@ -182,9 +182,9 @@ pub struct Canary {
 }
 
 impl Canary {
-    /// Returns `true` if the canary holds back a rollout that has this verdict.
-    pub fn is_undecided(&self, verdict: Verdict) -> bool {
-        verdict == Verdict::Progressing && self.phase < Phase::Promoted
+    /// Returns `true` if the canary holds back a rollout that has this outcome.
+    pub fn is_undecided(&self, outcome: Outcome) -> bool {
+        outcome.verdict == Verdict::Progressing && !outcome.has_worked && self.phase < Phase::Promoted
     }
 }
 
@@ -204,7 +204,7 @@ impl Intent {
 
     /// Returns the canary that holds back a service's rollout.
     pub fn undecided_canary(&self, service: &Service) -> Option<Canary> {
-        self.canary(service).filter(|canary| canary.is_undecided(self.verdict(service)))
+        self.canary(service).filter(|canary| canary.is_undecided(self.outcome(service)))
     }
 }
 

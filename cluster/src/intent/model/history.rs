@@ -64,10 +64,15 @@ impl Service {
         self.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec)
     }
 
-    /// Returns the newest earlier revision that was rolled out completely. Slots run this revision until the rollout
-    /// reaches them, and a rollback returns to it.
+    /// Returns the newest earlier version that has worked. Slots run its revision until the rollout reaches them, and a
+    /// rollback returns to it.
     pub fn base(&self) -> Option<&Kept> {
         self.history.iter().find(|kept| kept.ended == Ended::Completed)
+    }
+
+    /// Returns the base, unless its tasks are the same as the current tasks.
+    pub(crate) fn other_base(&self) -> Option<&Kept> {
+        self.base().filter(|base| base.revision != self.revision)
     }
 
     /// Returns `true` if a revision other than `revision` was rolled out completely after `version` was written.
@@ -81,7 +86,7 @@ impl Service {
     /// Returns the specs from which tasks may still be started under this verdict: first the target, and then the base
     /// if the rollout is unfinished. The networks, secrets and configs that these specs use must not be removed.
     pub fn in_use(&self, verdict: Verdict) -> impl Iterator<Item = &ServiceSpec> {
-        let base = self.base().filter(|base| base.revision != self.revision && verdict != Verdict::Completed);
+        let base = self.other_base().filter(|_| verdict != Verdict::Completed);
         core::iter::once(&self.spec).chain(base.map(|base| &base.spec))
     }
 

@@ -15,7 +15,7 @@ use super::object::Encrypted;
 use super::service::https::HTTPS_LABEL;
 use super::service::restrictions::Restrictions;
 use super::service::{PARTITION_LABEL, PlacementSpec, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
-use super::update::Verdict;
+use super::update::{Outcome, Verdict};
 use crate::id::ObjectId;
 
 /// The time of the claim on a restored route. A service that has taken the route in the meantime keeps it.
@@ -40,15 +40,15 @@ pub struct Rollback {
 }
 
 impl Service {
-    /// Returns the last version that worked: the current spec once its rollout has completed, and otherwise the spec
-    /// to which an automatic rollback returns.
-    pub fn last_working(&self, verdict: Verdict) -> Cow<'_, ServiceSpec> {
-        if verdict == Verdict::Completed || self.failed_update().is_some() {
+    /// Returns the last version that worked: the current spec once it has worked, and otherwise the spec to which
+    /// an automatic rollback returns.
+    pub fn last_working(&self, outcome: Outcome) -> Cow<'_, ServiceSpec> {
+        if outcome.has_worked || self.failed_update().is_some() {
             return Cow::Borrowed(&self.spec);
         }
 
         let mut service = self.clone();
-        if let Some(history) = self.history_after_rollback(verdict.ended(), &self.spec) {
+        if let Some(history) = self.history_after_rollback(outcome.ended(), &self.spec) {
             service.history = history;
         }
         service.apply_rollback(PlanLabels::Restore);
@@ -70,7 +70,7 @@ impl Service {
         let attempt = self.history.iter().skip(own_writes).position(is_target);
 
         match attempt {
-            Some(position) if !self.has_worked(self.revision, Verdict::Progressing) => {
+            Some(position) if !self.has_worked(self.revision, Verdict::Progressing.into()) => {
                 let mut service = self.clone();
                 let rejected = &mut service.history[..own_writes + position];
                 for kept in rejected.iter_mut().filter(|kept| kept.ended == Ended::Completed) {
@@ -88,7 +88,7 @@ impl Service {
     pub(crate) fn last_working_before(&self, spec: &ServiceSpec) -> Option<ServiceSpec> {
         let position = self.history.iter().position(|kept| kept.revision == spec.task.revision())?;
         // The current version counts as working, because returning to it replaces no task.
-        if self.has_worked(self.history[position].revision, Verdict::Completed) {
+        if self.has_worked(self.history[position].revision, Outcome::DONE) {
             return None;
         }
 
@@ -100,12 +100,12 @@ impl Service {
             keeps_restrictions: false,
             ..self.clone()
         };
-        then.base().is_some().then(|| then.last_working(Verdict::Progressing).into_owned())
+        then.base().is_some().then(|| then.last_working(Verdict::Progressing.into()).into_owned())
     }
 
     /// Returns the version to which `service rollback` returns. As in Docker, that is the previous version, whether or
     /// not it has worked, unless the operator names version `to`.
-    pub fn rollback_target(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Kept> {
+    pub fn rollback_target(&self, to: Option<u64>, outcome: Outcome, canary: Option<Canary>) -> Option<Kept> {
         if let Some(version) = to {
             return self.earlier_versions().iter().find(|earlier| earlier.version == version).cloned();
         }
@@ -114,12 +114,14 @@ impl Service {
         let Some(base) = self.base() else { return Some(previous.clone()) };
 
         // The previous version may be this unfinished update before it was scaled, or an earlier canary.
-        let is_canary = verdict != Verdict::Completed && canary.is_some_and(|canary| canary.phase != Phase::Promoted);
-        let is_updating = matches!(verdict, Verdict::Progressing | Verdict::Paused)
+        let verdict = outcome.verdict;
+        let is_open = matches!(verdict, Verdict::Progressing | Verdict::Paused) && !outcome.has_worked;
+        let is_canary = (is_open || verdict.is_back()) && canary.is_some_and(|canary| canary.phase != Phase::Promoted);
+        let is_updating = is_open
             && self.rollout.is_some_and(|rollout| !rollout.backward)
             && base.revision != self.revision;
         if is_canary || (is_updating && previous.revision == self.revision) {
-            let mut spec = self.last_working(verdict).into_owned();
+            let mut spec = self.last_working(outcome).into_owned();
             // A `--canary` in the rejected command must not hold back the next update.
             for key in canary::LABELS {
                 spec.labels.remove(key);
@@ -139,8 +141,8 @@ impl Service {
     }
 
     /// Returns the result of `service rollback`: its [target](Self::rollback_target) with the restrictions that stay.
-    pub fn rollback(&self, to: Option<u64>, verdict: Verdict, canary: Option<Canary>) -> Option<Rollback> {
-        let Kept { version, mut spec, .. } = self.rollback_target(to, verdict, canary)?;
+    pub fn rollback(&self, to: Option<u64>, outcome: Outcome, canary: Option<Canary>) -> Option<Rollback> {
+        let Kept { version, mut spec, .. } = self.rollback_target(to, outcome, canary)?;
         let restrictions = spec.keep_restrictions(&self.spec, &[]);
         Some(Rollback { version, spec, restrictions })
     }
@@ -171,9 +173,9 @@ impl Service {
         base.keep_restrictions(update, &[])
     }
 
-    /// Returns `true` if the tasks of a revision have completed a rollout.
-    pub fn has_worked(&self, revision: u64, verdict: Verdict) -> bool {
-        let is_current = verdict == Verdict::Completed && self.spec_revision() == revision;
+    /// Returns `true` if the tasks of a revision have worked, in the current version or in an earlier version.
+    pub fn has_worked(&self, revision: u64, outcome: Outcome) -> bool {
+        let is_current = outcome.ended() == Ended::Completed && self.spec_revision() == revision;
         is_current || self.history.iter().any(|kept| kept.revision == revision && kept.ended == Ended::Completed)
     }
 

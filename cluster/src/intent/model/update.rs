@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::canary::Phase;
 use super::history::Ended;
-use crate::id::{RolloutDirection, RolloutId, ServiceId, TaskId};
+use crate::id::{RolloutId, ServiceId, TaskId};
 use crate::wire::extension::{Extensible, Field, extension_field};
 
 /// Controls how slots are updated to another revision. The names and defaults are Docker's.
@@ -67,6 +67,10 @@ impl UpdateConfig {
     }
 }
 
+/// The first format in which a first version must prove itself, and a rollout waits for blocked slots. Earlier releases
+/// monitor no task of a first version, and would roll back a version that has worked.
+pub const FORMAT_WITH_PROOFS: u16 = 19;
+
 /// The longest delay and monitor time: 30 days.
 pub const DELAY_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
@@ -91,7 +95,7 @@ pub enum Verdict {
     /// Slots are being updated.
     #[default]
     Progressing,
-    /// All slots were updated. Later failures are not attributed to the rollout.
+    /// All slots were updated. Later failures are not attributed to the rollout. A new service starts in this state.
     Completed,
     /// Too many slots failed. The remaining slots wait for an operator.
     Paused,
@@ -119,14 +123,60 @@ impl Verdict {
         matches!(self, Self::Paused | Self::RollbackPaused)
     }
 
-    /// Converts the last verdict of a revision into the state that the history records.
+    /// Returns `true` if all slots were updated or rolled back.
+    pub fn is_completed(self) -> bool {
+        matches!(self, Self::Completed | Self::RollbackCompleted)
+    }
+
+    /// Returns the verdict that pauses the slots in their current direction.
+    pub(crate) fn paused(self) -> Self {
+        if self.is_back() { Self::RollbackPaused } else { Self::Paused }
+    }
+
+    /// Returns the verdict that completes the current direction.
+    pub(crate) fn completed(self) -> Self {
+        if self.is_back() { Self::RollbackCompleted } else { Self::Completed }
+    }
+}
+
+/// What has become of the current version of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outcome {
+    pub verdict: Verdict,
+    /// Whether a replica has passed its monitor period, and at that time only blocked replicas were left.
+    pub has_worked: bool,
+}
+
+impl Outcome {
+    /// The outcome that nothing can follow.
+    pub const DONE: Self = Self { verdict: Verdict::Completed, has_worked: true };
+
+    /// Returns `true` while slots move one after another. A rollout that waits only for blocked slots is open too, but
+    /// that can last for weeks.
+    pub fn is_moving(self) -> bool {
+        self.verdict.is_open() && !self.has_worked
+    }
+
+    /// Returns `true` if no further verdict can follow.
+    pub fn is_final(self) -> bool {
+        self.verdict.is_completed() && self.has_worked
+    }
+
+    /// Returns the state with which the history records the version that an operator has written.
     pub fn ended(self) -> Ended {
-        match self {
-            Self::Progressing => Ended::Replaced,
-            Self::Completed => Ended::Completed,
-            Self::Paused => Ended::Paused,
-            Self::RolledBack | Self::RollbackCompleted | Self::RollbackPaused => Ended::RolledBack,
+        match self.verdict {
+            Verdict::RolledBack | Verdict::RollbackCompleted | Verdict::RollbackPaused => Ended::RolledBack,
+            Verdict::Progressing | Verdict::Completed | Verdict::Paused if self.has_worked => Ended::Completed,
+            Verdict::Progressing | Verdict::Completed => Ended::Replaced,
+            Verdict::Paused => Ended::Paused,
         }
+    }
+}
+
+impl From<Verdict> for Outcome {
+    /// Returns the usual outcome of a verdict, in which a version has worked once it has completed.
+    fn from(verdict: Verdict) -> Self {
+        Self { verdict, has_worked: verdict.is_completed() }
     }
 }
 
@@ -143,9 +193,12 @@ pub struct Ruling {
     /// `None` if the verdict was written before format 17.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub basis: Option<Basis>,
-    /// Whether the rollout has completed although no task has shown that the revision works.
+    /// Whether the rollout has completed although its version has not worked. Read [`Self::outcome`] instead.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub is_unproven: bool,
+    /// Whether the version has worked although the rollout has not completed. Read [`Self::outcome`] instead.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub has_worked_early: bool,
 }
 
 /// What the author of a verdict knew.
@@ -170,23 +223,35 @@ pub enum Authority {
 }
 
 impl Ruling {
-    /// Orders concurrent verdicts. The greatest wins.
-    ///
-    /// A completion beats a failure with the same authority. Its author has seen every slot run the update, and may
-    /// have reported that to the operator. Verdicts from before format 17 keep the order of those releases.
-    pub(crate) fn rank(&self) -> (Authority, bool, Self) {
-        let is_completed = self.basis.is_some() && self.verdict == Verdict::Completed;
-        (self.basis.map_or(Authority::Full, |basis| basis.authority), is_completed, *self)
+    /// Returns the ruling that records an outcome, without a cause.
+    pub fn new(service: ServiceId, rollout: RolloutId, outcome: Outcome) -> Self {
+        let Outcome { verdict, has_worked } = outcome;
+        Self {
+            service,
+            rollout,
+            verdict,
+            task: None,
+            canary: Phase::default(),
+            basis: None,
+            is_unproven: verdict == Verdict::Completed && !has_worked,
+            has_worked_early: has_worked && !verdict.is_completed(),
+        }
     }
 
-    /// Returns the direction in which tasks can still prove a rollout that has ended without proof.
-    pub(crate) fn awaited_proof(&self) -> Option<RolloutDirection> {
-        match self.verdict {
-            Verdict::Completed if self.is_unproven => Some(self.rollout.forward()),
-            Verdict::Paused => Some(self.rollout.forward()),
-            Verdict::RollbackPaused => Some(self.rollout.rollback()),
-            Verdict::Progressing | Verdict::Completed | Verdict::RolledBack | Verdict::RollbackCompleted => None,
-        }
+    pub fn outcome(&self) -> Outcome {
+        let has_worked = if self.verdict.is_completed() { !self.is_unproven } else { self.has_worked_early };
+        Outcome { verdict: self.verdict, has_worked }
+    }
+
+    /// Orders concurrent verdicts. The greatest wins.
+    ///
+    /// A completion beats a failure with the same authority, and so does a version that has worked. Its author has seen
+    /// the slots run the update, and may have reported that to the operator. Verdicts from before format 17 keep the
+    /// order of those releases.
+    pub(crate) fn rank(&self) -> (Authority, bool, bool, Self) {
+        let is_completed = self.basis.is_some() && self.verdict == Verdict::Completed;
+        let has_worked = self.has_worked_early && !self.verdict.is_back();
+        (self.basis.map_or(Authority::Full, |basis| basis.authority), is_completed, has_worked, *self)
     }
 
     /// Returns `true` for a pause that ends when a manager without doubt sees it.
@@ -200,5 +265,6 @@ impl Extensible for Ruling {
         extension_field!(1, since 16, canary),
         extension_field!(2, since 17, basis),
         extension_field!(3, since 18, is_unproven),
+        extension_field!(4, since 19, has_worked_early),
     ];
 }

@@ -1,18 +1,26 @@
 //! Reads and writes the verdicts on rollouts.
 
 use super::service::{Service, ServiceSpec};
-use super::update::{Ruling, Verdict};
+use super::update::{FORMAT_WITH_PROOFS, Outcome, Ruling, Verdict};
 use crate::clock::Stamp;
-use crate::id::RolloutDirection;
+use crate::id::RolloutId;
 use crate::intent::key::Key;
 use crate::intent::{Entry, Intent};
+use crate::mutation::{self, Mutation};
 use crate::wire::extension;
+
+impl Service {
+    /// Returns the id of the current rollout. A first version has no rollout, but a verdict says that it has worked.
+    pub fn rollout_id(&self) -> RolloutId {
+        self.rollout.map_or_else(|| RolloutId::of_creation(&self.id), |rollout| rollout.id)
+    }
+}
 
 impl Intent {
     /// Returns the winning verdict on a service's current rollout, and the time when a node first reached it. Returns
-    /// `None` if no verdict has been written or the service has no rollout.
+    /// `None` if no verdict has been written.
     pub fn ruling(&self, service: &Service) -> Option<(Ruling, Stamp)> {
-        self.served.ruling(&service.id, service.rollout?.id)
+        self.served.ruling(&service.id, service.rollout_id())
     }
 
     /// Returns the state of a service's current rollout. A service that never had a rollout is treated as completed.
@@ -21,21 +29,16 @@ impl Intent {
         self.served.verdict(service)
     }
 
-    /// Like [`Self::verdict`], but a completion counts only once a task has proven the revision. Use this verdict
-    /// to ask which version has worked.
-    pub fn proven_verdict(&self, service: &Service) -> Verdict {
-        self.served.proven_verdict(service)
+    /// Returns the verdict on a service's current version, and whether that version has worked.
+    pub fn outcome(&self, service: &Service) -> Outcome {
+        let trusts_first = self.format() < FORMAT_WITH_PROOFS || mutation::on(Mutation::FirstVersionTrusted);
+        if service.rollout.is_none() && trusts_first { Outcome::DONE } else { self.served.outcome(service) }
     }
 
-    /// See [`Ruling::awaited_proof`].
-    pub(crate) fn awaited_proof(&self, service: &Service) -> Option<RolloutDirection> {
-        self.ruling(service)?.0.awaited_proof()
-    }
-
-    /// Returns the services on whose rollout another verdict can follow.
+    /// Returns the services on which another verdict can follow, sorted by id.
     pub(crate) fn awaiting_verdict(&self) -> impl Iterator<Item = &Service> {
-        let ended = self.served.current_rulings(|ruling| ruling.awaited_proof().is_some());
-        self.rolling().chain(ended.map(|(service, _)| service))
+        let undecided = self.served.undecided().filter_map(|id| self.service(id));
+        undecided.filter(|service| !self.outcome(service).is_final())
     }
 
     /// Returns the specs from which a service may still start tasks. See [`Service::in_use`].
@@ -43,14 +46,15 @@ impl Intent {
         service.in_use(self.verdict(service))
     }
 
-    /// Returns the services that are being updated or rolled back, sorted by id.
+    /// Returns the services whose slots [are moving](Outcome::is_moving), sorted by id.
     pub fn rolling(&self) -> impl Iterator<Item = &Service> {
-        self.served.rolling().filter_map(|id| self.service(id))
+        self.awaiting_verdict().filter(|service| self.outcome(service).is_moving())
     }
 
     /// Returns the services whose rollout has a [provisional](Ruling::is_provisional) pause.
-    pub(crate) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, &Ruling)> {
-        self.served.current_rulings(Ruling::is_provisional)
+    pub(crate) fn provisional_pauses(&self) -> impl Iterator<Item = (&Service, Ruling)> {
+        let rulings = self.awaiting_verdict().filter_map(|service| Some((service, self.ruling(service)?.0)));
+        rulings.filter(|(_, ruling)| ruling.is_provisional())
     }
 
     /// Returns a counter that increases when a verdict changes.

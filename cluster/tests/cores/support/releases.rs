@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
-use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::intent::model::update::{Outcome, Verdict};
 use shoal_cluster::{Command, Input, TaskEvent, TaskOrder};
 
 use super::World;
@@ -21,6 +21,10 @@ pub fn release_of(order: &TaskOrder) -> u8 {
 impl World {
     pub fn only_service(&self, node: usize) -> Service {
         self.core(node).intent().services().next().unwrap().clone()
+    }
+
+    pub fn outcome(&self, node: usize) -> Outcome {
+        self.views(node).outcome(&self.only_service(node).id)
     }
 
     pub fn verdict(&self, node: usize) -> Verdict {

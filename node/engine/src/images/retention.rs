@@ -142,7 +142,7 @@ impl Needs {
         }
 
         // Updates that keep the image must not push out the last image that worked before it.
-        let working = service.last_working(verdict);
+        let working = service.last_working(verdict.into());
         add(&working, Need::Previous, None);
         let mut completed = service.history.iter().filter(|kept| kept.ended == Ended::Completed);
         let before = completed.find(|kept| kept.spec.task.image.digest != working.task.image.digest);

@@ -136,6 +136,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         blocks: BTreeMap::new(),
         services: vec![service].into(),
         rollouts: BTreeMap::new(),
+        unproven_creations: BTreeSet::new(),
         removed: BTreeMap::new(),
         nodes: BTreeMap::new(),
         assignments: placed.clone(),
@@ -225,6 +226,8 @@ fn chain_follows_plan_and_rollout() {
     let updated: BTreeSet<NodeId> = updating.tasks.iter().map(|task| task.node).collect();
     let rollout = RolloutView {
         verdict: Verdict::Progressing,
+has_worked: false,
+blocked: 0,
         task: None,
         ruled_ms: None,
         written_since: false,
@@ -272,6 +275,8 @@ fn rollback_image_is_kept() {
     {
         let rollout = RolloutView {
             verdict,
+has_worked: verdict.is_completed(),
+blocked: 0,
             task: None,
             ruled_ms: None,
             written_since: false,
@@ -587,6 +592,8 @@ fn change_needs(views: &mut Views, (kind, number, value): (u8, u8, u8)) {
             let verdicts = [Verdict::Progressing, Verdict::RollbackCompleted, Verdict::Completed];
             let rollout = RolloutView {
                 verdict: verdicts[usize::from(value % 3)],
+has_worked: verdicts[usize::from(value % 3)].is_completed(),
+blocked: 0,
                 task: None,
                 ruled_ms: None,
                 written_since: false,

@@ -161,6 +161,7 @@ pub fn views() -> Views {
         knowledge: shoal_cluster::knowledge::Knowledge::ALONE,
         majority: true,
         rollouts: BTreeMap::new(),
+        unproven_creations: BTreeSet::new(),
         removed: BTreeMap::new(),
         nodes: BTreeMap::new(),
         assignments: Default::default(),

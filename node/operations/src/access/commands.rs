@@ -206,7 +206,7 @@ fn check_spec(ownership: &Ownership<'_>, current: Option<&Service>, spec: &Servi
     // An update that fails on purpose returns to the last complete version, which an administrator may be replacing.
     if service.in_use(verdict).count() > 1 {
         let allowed = privileges::of(ownership, &canonical(before));
-        let restored = privileges::of(ownership, &canonical(&service.last_working(verdict)));
+        let restored = privileges::of(ownership, &canonical(&service.last_working(verdict.into())));
         if let Some(lost) = restored.difference(&allowed).next() {
             return deny(format!(
                 "an unfinished update of service {name} changes {}: wait until it has completed",
@@ -273,9 +273,9 @@ pub(super) fn keep_locked(before: &ServiceSpec, spec: &mut ServiceSpec) -> Optio
 
 fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>) -> Checked {
     // The rollout can complete or fail before the command runs, which changes the target.
-    let if_completed = service.rollback_target(to, Verdict::Completed, None);
+    let if_completed = service.rollback_target(to, Verdict::Completed.into(), None);
     let is_unfinished = ownership.views.verdict(&service.id) != Verdict::Completed;
-    let if_failed = if is_unfinished { service.rollback_target(to, Verdict::RolledBack, None) } else { None };
+    let if_failed = if is_unfinished { service.rollback_target(to, Verdict::RolledBack.into(), None) } else { None };
 
     let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
     targets.try_for_each(|mut kept| {

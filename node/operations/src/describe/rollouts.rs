@@ -8,9 +8,8 @@ use shoal_api::timestamp::rfc3339;
 use shoal_cluster::intent::model::canary::{Canary, Phase, Policy};
 use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
-use shoal_cluster::intent::model::update::{Authority, FailureAction, Verdict};
-use shoal_cluster::plan::rollout::Goal;
-use shoal_cluster::reports::task::{End, TaskState};
+use shoal_cluster::intent::model::update::{Authority, Verdict};
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 
@@ -57,13 +56,13 @@ pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
 pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
     let target = views.rollback_target(service, to)?;
-    if service.has_worked(target.revision, views.verdict(id)) {
+    if service.has_worked(target.revision, views.outcome(id)) {
         return None;
     }
 
     let name = &service.spec.name;
     let mut warning =
-        format!("the rollback returns to version {} of {name}, whose update never completed", target.version);
+        format!("the rollback returns to version {} of {name}, which has never worked", target.version);
     if let Some(base) = service.base() {
         warning +=
             &format!(": to return to a version that worked, run `shoal service rollback --to {} {name}`", base.version);
@@ -92,24 +91,20 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let wait = views.undecided_canary(&service.id).map(|canary| format!(", {}", canary_wait(service, &canary, None)));
     let wait = wait.unwrap_or_default();
 
-    let of = format!("{} of {} tasks updated", view.arrived, view.slots);
+    let mut of = format!("{} of {} tasks updated", view.arrived, view.slots);
+    if view.blocked > 0 {
+        of += &format!(", {} waiting for a suitable node", view.blocked);
+    }
     let (state, message) = match (view.verdict, rollout.backward) {
         (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}{wait}")),
         (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
-        (Verdict::Completed, false) if has_outdated_tasks(views, service) => {
-            (DockerState::UPDATING, "update in progress: some tasks still run an earlier version".to_owned())
-        }
-        (Verdict::Completed, true) if has_outdated_tasks(views, service) => (
-            DockerState::ROLLBACK_STARTED,
-            "manually requested rollback: some tasks still run another version".to_owned(),
-        ),
-        (Verdict::Completed, false) => (DockerState::COMPLETED, "update completed".to_owned()),
+        (Verdict::Completed, false) => (DockerState::COMPLETED, format!("update completed{}", left_out(views, service))),
         (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
         (Verdict::RolledBack, _) => {
             (DockerState::ROLLBACK_STARTED, format!("update rolled back{task}{rejection}: {of}"))
         }
         (Verdict::RollbackCompleted, _) | (Verdict::Completed, true) => {
-            (DockerState::ROLLBACK_COMPLETED, format!("rollback completed{rejection}"))
+            (DockerState::ROLLBACK_COMPLETED, format!("rollback completed{rejection}{}", left_out(views, service)))
         }
         (Verdict::RollbackPaused, _) | (Verdict::Paused, true) => {
             (DockerState::ROLLBACK_PAUSED, format!("rollback paused{task}"))
@@ -130,29 +125,18 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     })
 }
 
-/// Returns `true` if a replica has yet to replace its running task. The verdict does not wait for slots that have no
-/// node, or get one later, but clients take a completed update for a success.
-fn has_outdated_tasks(views: &Views, service: &Service) -> bool {
-    if service.spec.mode != Mode::Replicated {
-        return false;
+/// Names the nodes that a completed rollout of a global service has left out, and that still have another version.
+fn left_out(views: &Views, service: &Service) -> String {
+    let tasks = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
+    let nodes: BTreeSet<NodeId> =
+        tasks.filter(|task| task.report.revision != service.revision).map(|task| task.node).collect();
+    if service.spec.mode != Mode::Global || nodes.is_empty() {
+        return String::new();
     }
 
-    let tasks = || views.tasks_of(&service.id).iter().filter(|task| task.reachable);
-    let is_current = |task: &&TaskView| task.report.revision == service.revision;
-
-    // A rollout may also complete by design while slots keep their old tasks: if its settings tolerate failures, or if
-    // a host cannot start the target. Clients must not wait for these slots.
-    let config = Goal::of(service, Verdict::Completed).config;
-    let tolerates_failures = config.failure_action == FailureAction::Continue || config.failure_ratio_max_ppm > 0;
-    let never_started = tasks().filter(is_current).filter(|task| task.report.end() == Some(End::NeverStarted));
-    let faulty_hosts: BTreeSet<NodeId> = never_started.map(|task| task.node).collect();
-
-    let running = tasks().filter(|task| task.report.state == TaskState::Running);
-    let mut outdated = running.filter(|task| !is_current(task) && service.spec.has_slot(task.report.slot));
-    outdated.any(|task| {
-        let may_stay = tolerates_failures || faulty_hosts.contains(&task.node);
-        !may_stay || views.keeps_old_task(service, task.report.slot)
-    })
+    let members = views.members.iter().filter(|member| nodes.contains(&member.id));
+    let names: Vec<&str> = members.map(|member| member.meta.name.as_str()).collect();
+    format!("; these nodes are updated once they can start the task: {}", names.join(", "))
 }
 
 /// Says what an undecided canary is waiting for. If the current time is given, the text counts down.
@@ -206,7 +190,6 @@ pub fn canary_warning(spec: &ServiceSpec) -> Option<String> {
 mod tests {
     use shoal_cluster::id::RolloutId;
     use shoal_cluster::intent::model::update::Rollout;
-    use shoal_cluster::reports::task::TaskReport;
     use shoal_cluster::view::RolloutView;
     use shoal_engine::testing;
 
@@ -219,6 +202,8 @@ mod tests {
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
         let rollout = RolloutView {
             verdict,
+has_worked: verdict.is_completed(),
+blocked: 0,
             task: None,
             ruled_ms: Some(2),
             written_since,
@@ -250,54 +235,26 @@ mod tests {
         }
     }
 
-    fn first_task(views: &mut Views, state: TaskState) -> &mut TaskReport {
-        let web = views.services[1].id;
-        let mut tasks = views.tasks.to_mut().iter_mut().map(|task| &mut task.report);
-        tasks.find(|task| (task.service, task.slot, task.state) == (web, 1, state)).unwrap()
+    #[test]
+    fn status_counts_the_replicas_that_wait_for_a_node() {
+        let mut views = after(Verdict::Progressing, false);
+        let view = views.rollouts.values_mut().next().unwrap();
+        *view = RolloutView { slots: 3, arrived: 2, blocked: 1, has_worked: true, ..*view };
+
+        let status = status(&views, &views.services[1]).unwrap();
+        assert_eq!(status.state, Some(DockerState::UPDATING));
+        assert_eq!(status.message.unwrap(), "update in progress: 2 of 3 tasks updated, 1 waiting for a suitable node");
     }
 
-    /// Returns views after a completed rollout, in which slot 1 runs an outdated task next to an unhealthy successor.
-    fn with_outdated_task() -> Views {
+    #[test]
+    fn completion_of_a_global_service_names_the_nodes_with_another_version() {
         let mut views = after(Verdict::Completed, false);
-        let revision = views.services[1].revision;
-        views.assignments = [((views.services[1].id, 1), testing::cluster::node(1))].into_iter().collect();
-        first_task(&mut views, TaskState::Running).revision = revision ^ 1;
+        views.services[1].spec.mode = Mode::Global;
+        let message = |views: &Views| status(views, &views.services[1]).unwrap().message.unwrap();
+        assert_eq!(message(&views), "update completed");
 
-        let successor = first_task(&mut views, TaskState::Failed);
-        successor.revision = revision;
-        successor.reported_end = Some(End::Unhealthy);
-        views
-    }
-
-    #[test]
-    fn rollout_is_not_completed_while_a_slot_runs_another_version() {
-        let mut views = with_outdated_task();
-        assert_eq!(state(&views), Some(Some(DockerState::UPDATING)));
-
-        views.services[1].rollout.as_mut().unwrap().backward = true;
-        assert_eq!(state(&views), Some(Some(DockerState::ROLLBACK_STARTED)));
-    }
-
-    #[test]
-    fn update_completes_despite_a_tolerated_failure_or_a_faulty_host_unless_the_slot_has_no_node() {
-        let excuses: [fn(&mut Views); 3] = [
-            |views| views.services[1].spec.update.failure_action = FailureAction::Continue,
-            |views| views.services[1].spec.update.failure_ratio_max_ppm = 500_000,
-            |views| {
-                // A faulty host does not try its other slots.
-                let failed = first_task(views, TaskState::Failed);
-                failed.reported_end = Some(End::NeverStarted);
-                failed.slot = 3;
-            },
-        ];
-        for excuse in excuses {
-            let mut views = with_outdated_task();
-            excuse(&mut views);
-            assert_eq!(state(&views), Some(Some(DockerState::COMPLETED)));
-
-            views.assignments = Default::default();
-            assert_eq!(state(&views), Some(Some(DockerState::UPDATING)));
-        }
+        views.services[1].revision ^= 1;
+        assert!(message(&views).contains(views.members[0].meta.name.as_str()), "{}", message(&views));
     }
 
     /// Without the paused state, the Docker CLI would wait forever for the failing slot.

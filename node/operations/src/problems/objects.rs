@@ -123,7 +123,7 @@ fn is_progressing(views: &Views, service: &Service) -> bool {
         Phase::Inconclusive { .. } => true,
         Phase::Starting | Phase::Promoted | Phase::Rejected(_) => false,
     });
-    views.verdict(&service.id).is_open() && !needs_operator
+    views.outcome(&service.id).is_moving() && !needs_operator
 }
 
 fn replaced_secrets<'a>(views: &Views, task: &'a TaskSpec) -> BTreeSet<&'a ObjectName> {

@@ -103,7 +103,7 @@ fn is_starting_normally(views: &Views, service: &Service, slot: u32, now_ms: u64
 
 /// Returns `true` during a rollout, unless it waits for a canary or for a failover, which can take days.
 fn is_replacing_tasks(views: &Views, service: &Service) -> bool {
-    views.verdict(&service.id).is_open()
+    views.outcome(&service.id).is_moving()
         && views.undecided_canary(&service.id).is_none_or(|canary| canary.phase.since_ms().is_none())
         && !views.failovers.values().any(|failover| failover.waiting.contains(&service.id))
 }

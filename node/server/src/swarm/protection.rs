@@ -12,7 +12,7 @@ use crate::http::error::ApiError;
 /// Names the restrictions that a rollback is about to keep.
 pub(super) fn kept_by_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let canary = views.rollouts.get(id).and_then(|rollout| rollout.canary);
-    let rollback = views.service(id)?.rollback(to, views.verdict(id), canary)?;
+    let rollback = views.service(id)?.rollback(to, views.outcome(id), canary)?;
     Some(rollback.restrictions?.to_string())
 }
 

@@ -74,7 +74,7 @@ pub(crate) async fn list(State(cluster): State<ClusterAccess>, params: Params) -
 fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
     let has_entry =
         service.earlier_versions().first().is_some_and(|kept| kept.version.saturating_add(1) == service.version);
-    let last = if has_entry { service.rollback_target(None, Verdict::Completed, None) } else { None };
+    let last = if has_entry { service.rollback_target(None, Verdict::Completed.into(), None) } else { None };
     let stored = last.as_ref().map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?;
     let written = show(stored);
     let mut spec = written.clone();
