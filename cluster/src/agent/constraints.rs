@@ -36,8 +36,10 @@ pub(super) fn awaits_turn<'a>(
     goals: &mut Goals<'a>,
 ) -> bool {
     let is_outdated = task.state == TaskState::Running && task.revision != goals.of(service).target.revision;
+    // A paused node starts no successor, so every update moves its slots.
+    let is_paused = cluster.plan.node_input(node).is_some_and(|input| !input.active);
     is_outdated
-        && (is_excluded(node, service, cluster) || is_spread_by_force(cluster.intent, service))
+        && (is_paused || is_excluded(node, service, cluster) || is_spread_by_force(cluster.intent, service))
         && may_keep(node, task, service, cluster)
         && !goals.reaches(service, task.slot)
 }

@@ -147,7 +147,8 @@ fn is_ready(service: &Service, policy: &Policy, cluster: StateRef<'_>) -> bool {
     let tally = Tally::of(service, &goal, cluster);
     let limit = slots(service, policy, &goal, cluster);
 
-    let mut canaries = tally.steps.iter().filter(|(slot, step)| limit.includes(**slot) && **step != Step::Blocked).peekable();
+    let mut canaries =
+        tally.steps.iter().filter(|(slot, step)| limit.includes(**slot) && **step != Step::Blocked).peekable();
     tally.failures.slots.is_empty() && canaries.peek().is_some() && canaries.all(|(_, step)| *step == Step::Passed)
 }
 

@@ -294,7 +294,23 @@ fn availability(intent: &Intent, member: &Member) -> Availability {
     wanted.max(least)
 }
 
-/// Returns the slots that are pinned because of a reported task: all slots on paused nodes, and the slots of pinned
+/// Returns `true` if a slot on a paused node is placed like a new slot, because its task is outdated.
+///
+/// The successor cannot start on that node. With a pin, the node would stop the task first, and only then would the
+/// plan show whether another node can take the slot. Without one, the task runs until it has a successor.
+fn is_released_by_update(intent: &Intent, reports: &Reports, member: &Member, service: &Service, slot: u32) -> bool {
+    // The previous release keeps the pin, and all nodes must compute the same plan.
+    let is_understood = intent.has_homes() && member.meta.wire_version >= intent.stored_format();
+    if !is_understood {
+        return false;
+    }
+
+    let tasks = reports.of(&member.id).into_iter().flat_map(|report| report.tasks_in(service.id, slot..=slot));
+    let mut live = tasks.filter(|task| task.state < TaskState::Stopping).peekable();
+    live.peek().is_some() && live.all(|task| task.revision != service.revision)
+}
+
+/// Returns the slots that are pinned because of a reported task: the slots on paused nodes, and the slots of pinned
 /// services on active nodes. If a slot has several tasks, a stand-in gives way, and otherwise the task that has been
 /// running longest wins.
 ///
@@ -325,7 +341,10 @@ fn pinned_by_tasks(
         for task in tasks.filter(pins) {
             // A job's task is never moved anyway, and its runner must be free to continue on another node.
             let can_be_pinned = |service: &Service| service.spec.has_slot(task.slot) && !service.spec.mode.is_job();
-            if intent.service(&task.service).is_some_and(can_be_pinned) {
+            let Some(service) = intent.service(&task.service).filter(|service| can_be_pinned(service)) else {
+                continue;
+            };
+            if takes_tasks || !is_released_by_update(intent, reports, member, service, task.slot) {
                 let yields = task.state == TaskState::Stopping;
                 let rank = (task.state != TaskState::Running, yields, task.is_stand_in, task.since_ms, member.id);
                 ranked.push(((task.service, task.slot), rank));

@@ -226,7 +226,7 @@ mod tests {
                 canary: Default::default(),
                 basis: None,
                 is_unproven: false,
-has_worked_early: false,
+                has_worked_early: false,
             },
         );
         assert_eq!(first(&ports(&intent)), [(8080, 1)].into());

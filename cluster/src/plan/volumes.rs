@@ -427,7 +427,7 @@ mod tests {
                 canary: Default::default(),
                 basis: None,
                 is_unproven: false,
-has_worked_early: false,
+                has_worked_early: false,
             },
         );
         intent

@@ -35,7 +35,11 @@ impl Views {
 
         let is_replaced =
             running.clone().all(|task| task.revision == service.revision) && running.any(|task| task.proven.is_some());
-        if is_replaced || outcome.verdict.is_completed() { service.spec.clone() } else { service.last_working(outcome).into_owned() }
+        if is_replaced || outcome.verdict.is_completed() {
+            service.spec.clone()
+        } else {
+            service.last_working(outcome).into_owned()
+        }
     }
 }
 

@@ -342,7 +342,7 @@ fn ruling() -> Ruling {
         canary: Default::default(),
         basis: None,
         is_unproven: false,
-has_worked_early: false,
+        has_worked_early: false,
     }
 }
 

@@ -95,6 +95,42 @@ fn canary_holds_back_a_new_constraint() {
 }
 
 #[test]
+fn update_keeps_the_tasks_of_a_paused_node_until_their_successors_can_start() {
+    for (index, kind) in KINDS.into_iter().enumerate() {
+        let mut world = on_first_node(kind);
+        let before = task_ids(&world);
+        set_availability(&mut world, 0, Availability::Pause);
+        world.run(MINUTE);
+        world.update(0, |spec| set_release(spec, 2));
+        world.run(MINUTE * 5);
+        assert_eq!((task_ids(&world), world.verdict(0)), (before, Verdict::Progressing), "kind {index}");
+
+        set_availability(&mut world, 0, Availability::Active);
+        world.run(MINUTE * 2);
+        assert_eq!((world.releases(), world.verdict(0)), (vec![2; 3], Verdict::Completed), "kind {index}");
+    }
+}
+
+#[test]
+fn update_moves_the_tasks_of_a_paused_node_in_turn() {
+    let mut world = on_first_node(|_| {});
+    set_availability(&mut world, 0, Availability::Pause);
+    world.run(MINUTE);
+    world.update(0, |spec| {
+        spec.placement.constraints.clear();
+        spec.labels.insert("shoal.canary".to_owned(), "1".to_owned());
+        set_release(spec, 2);
+    });
+    world.run(MINUTE * 5);
+    assert_eq!(counts(&world), [2, 1]);
+
+    let id = world.only_service(0).id;
+    world.apply(0, Command::PromoteCanary(id)).unwrap();
+    world.run(MINUTE);
+    assert_eq!((counts(&world), world.verdict(0)), ([0, 3], Verdict::Completed));
+}
+
+#[test]
 fn daemon_restart_moves_no_slot_before_its_turn() {
     let mut world = on_first_node(|_| {});
     world.update(0, |spec| {

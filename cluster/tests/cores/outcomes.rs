@@ -115,6 +115,21 @@ fn update_of_a_global_service_leaves_out_a_node_that_is_down() {
 }
 
 #[test]
+fn update_of_a_global_service_keeps_the_task_of_a_paused_node() {
+    let mut world = running(2, 0, |spec| spec.mode = Mode::Global);
+    set_availability(&mut world, 1, Availability::Pause);
+    world.run(MINUTE);
+
+    world.update(0, |spec| set_release(spec, 2));
+    world.run(MINUTE * 5);
+    assert_eq!((world.releases(), world.outcome(0)), (vec![1, 2], Outcome::DONE));
+
+    set_availability(&mut world, 1, Availability::Active);
+    world.run(MINUTE);
+    assert_eq!(world.releases(), [2, 2]);
+}
+
+#[test]
 fn first_version_has_worked_after_the_monitor_period_without_the_delay() {
     let mut world = created(2, |spec| spec.update.delay_ms = 600_000);
     world.run(Duration::from_secs(3));

@@ -303,14 +303,15 @@ fn stays_with_volumes(core: &Cluster, node: NodeId, order: &TaskOrder, at: NodeI
     is_outdated && !is_drained && base_volumes_elsewhere(core, &order.service, order.slot, at) == Some(node)
 }
 
-/// Returns `true` if an outdated task runs on a node that an unfinished rollout excludes. The rollouts checker reports
-/// a rollout that should have finished.
+/// Returns `true` if an outdated task runs on a node that cannot take the target of an unfinished rollout. The
+/// rollouts checker reports a rollout that should have finished.
 fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
     let Some(service) = core.intent().service(&order.service) else { return false };
     let verdict = core.intent().verdict(service);
+    let is_paused = core.intent().nodes().get(&node).is_some_and(|node| node.spec.availability == Availability::Pause);
     (verdict.is_open() || verdict.is_paused())
         && order.revision != service.revision
-        && core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&service.spec))
+        && (is_paused || core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&service.spec)))
 }
 
 /// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.

@@ -41,7 +41,7 @@ fn drop_volume(world: &mut World, verdict: Verdict) {
             canary: Default::default(),
             basis: None,
             is_unproven: false,
-has_worked_early: false,
+            has_worked_early: false,
         },
     );
 }

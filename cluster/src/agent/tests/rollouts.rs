@@ -44,7 +44,7 @@ fn rule(world: &mut World, verdict: Verdict) {
         canary: Default::default(),
         basis: None,
         is_unproven: false,
-has_worked_early: false,
+        has_worked_early: false,
     };
     world.intent.write_ruling(1, &ruling);
     world.settle();

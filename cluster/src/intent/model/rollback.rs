@@ -117,9 +117,8 @@ impl Service {
         let verdict = outcome.verdict;
         let is_open = matches!(verdict, Verdict::Progressing | Verdict::Paused) && !outcome.has_worked;
         let is_canary = (is_open || verdict.is_back()) && canary.is_some_and(|canary| canary.phase != Phase::Promoted);
-        let is_updating = is_open
-            && self.rollout.is_some_and(|rollout| !rollout.backward)
-            && base.revision != self.revision;
+        let is_updating =
+            is_open && self.rollout.is_some_and(|rollout| !rollout.backward) && base.revision != self.revision;
         if is_canary || (is_updating && previous.revision == self.revision) {
             let mut spec = self.last_working(outcome).into_owned();
             // A `--canary` in the rejected command must not hold back the next update.

@@ -277,7 +277,7 @@ mod tests {
                 canary: Default::default(),
                 basis: None,
                 is_unproven: false,
-has_worked_early: false,
+                has_worked_early: false,
             },
         );
         nodes_of(&planned(&intent, &THREE), 1)

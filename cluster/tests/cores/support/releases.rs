@@ -24,7 +24,7 @@ impl World {
     }
 
     pub fn outcome(&self, node: usize) -> Outcome {
-        self.views(node).outcome(&self.only_service(node).id)
+        self.core(node).intent().outcome(&self.only_service(node))
     }
 
     pub fn verdict(&self, node: usize) -> Verdict {

@@ -226,8 +226,8 @@ fn chain_follows_plan_and_rollout() {
     let updated: BTreeSet<NodeId> = updating.tasks.iter().map(|task| task.node).collect();
     let rollout = RolloutView {
         verdict: Verdict::Progressing,
-has_worked: false,
-blocked: 0,
+        has_worked: false,
+        blocked: 0,
         task: None,
         ruled_ms: None,
         written_since: false,
@@ -275,8 +275,8 @@ fn rollback_image_is_kept() {
     {
         let rollout = RolloutView {
             verdict,
-has_worked: verdict.is_completed(),
-blocked: 0,
+            has_worked: verdict.is_completed(),
+            blocked: 0,
             task: None,
             ruled_ms: None,
             written_since: false,
@@ -592,8 +592,8 @@ fn change_needs(views: &mut Views, (kind, number, value): (u8, u8, u8)) {
             let verdicts = [Verdict::Progressing, Verdict::RollbackCompleted, Verdict::Completed];
             let rollout = RolloutView {
                 verdict: verdicts[usize::from(value % 3)],
-has_worked: verdicts[usize::from(value % 3)].is_completed(),
-blocked: 0,
+                has_worked: verdicts[usize::from(value % 3)].is_completed(),
+                blocked: 0,
                 task: None,
                 ruled_ms: None,
                 written_since: false,

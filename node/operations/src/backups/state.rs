@@ -234,8 +234,8 @@ mod tests {
 
             let rollout = RolloutView {
                 verdict: Verdict::Paused,
-has_worked: false,
-blocked: 0,
+                has_worked: false,
+                blocked: 0,
                 task: None,
                 ruled_ms: None,
                 written_since: false,

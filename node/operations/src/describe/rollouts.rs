@@ -61,8 +61,7 @@ pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -
     }
 
     let name = &service.spec.name;
-    let mut warning =
-        format!("the rollback returns to version {} of {name}, which has never worked", target.version);
+    let mut warning = format!("the rollback returns to version {} of {name}, which has never worked", target.version);
     if let Some(base) = service.base() {
         warning +=
             &format!(": to return to a version that worked, run `shoal service rollback --to {} {name}`", base.version);
@@ -98,7 +97,9 @@ pub fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let (state, message) = match (view.verdict, rollout.backward) {
         (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}{wait}")),
         (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
-        (Verdict::Completed, false) => (DockerState::COMPLETED, format!("update completed{}", left_out(views, service))),
+        (Verdict::Completed, false) => {
+            (DockerState::COMPLETED, format!("update completed{}", left_out(views, service)))
+        }
         (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
         (Verdict::RolledBack, _) => {
             (DockerState::ROLLBACK_STARTED, format!("update rolled back{task}{rejection}: {of}"))
@@ -202,8 +203,8 @@ mod tests {
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
         let rollout = RolloutView {
             verdict,
-has_worked: verdict.is_completed(),
-blocked: 0,
+            has_worked: verdict.is_completed(),
+            blocked: 0,
             task: None,
             ruled_ms: Some(2),
             written_since,

@@ -270,8 +270,8 @@ mod tests {
         let verdict = Verdict::Progressing;
         let view = RolloutView {
             verdict,
-has_worked: verdict.is_completed(),
-blocked: 0,
+            has_worked: verdict.is_completed(),
+            blocked: 0,
             task: None,
             ruled_ms: None,
             written_since: false,

@@ -61,8 +61,8 @@ fn with_verdict(verdict: Verdict) -> Views {
     web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
     let rollout = RolloutView {
         verdict,
-has_worked: verdict.is_completed(),
-blocked: 0,
+        has_worked: verdict.is_completed(),
+        blocked: 0,
         task: None,
         ruled_ms: None,
         written_since: false,
