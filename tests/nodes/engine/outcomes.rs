@@ -10,6 +10,7 @@ use crate::support::harness::Test;
 pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("second_pipeline_stops_the_first", second_pipeline_stops_the_first),
     ("overwritten_update_fails", overwritten_update_fails),
+    ("first_version_on_loopback_does_not_converge", first_version_on_loopback_does_not_converge),
     ("settings_without_effect_warn", settings_without_effect_warn),
     ("dropped_settings_are_errors", dropped_settings_are_errors),
     ("variables_come_from_env_files", variables_come_from_env_files),
@@ -81,6 +82,16 @@ fn overwritten_update_fails(engines: &mut Engines) -> Result<()> {
         engines.prints(MANAGER, &script, status)?;
     }
     engines.sh(MANAGER, "shoal service rm lost").map(drop)
+}
+
+fn first_version_on_loopback_does_not_converge(engines: &mut Engines) -> Result<()> {
+    // With the health check, the task counts as running only once it listens.
+    let create = "shoal service create --name unheard --publish 8097:80 --health-tcp 80 --update-monitor 2s \
+        --stop-signal KILL --timeout 4s box:1 httpd -f -p 127.0.0.1:80";
+    engines.fails(MANAGER, create, "has not converged in time")?;
+
+    engines.sh(MANAGER, "shoal service update --label-add shoal.problems.ignore=port-not-listening unheard")?;
+    engines.sh(MANAGER, "shoal service rm unheard").map(drop)
 }
 
 fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use shoal_api::services::{NODE_DOWN, TaskCondition};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
+use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_engine::container::description::event_attributes;
@@ -37,7 +39,7 @@ fn is_lost(task: &TaskView) -> bool {
     !task.reachable && !task.report.state.is_final()
 }
 
-/// Returns the reason why a client should stop waiting for a task.
+/// Returns the fact that decides whether a client keeps waiting for a task.
 pub fn condition_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
     if is_lost(task) {
         return Some(TaskCondition::NodeDown);
@@ -45,7 +47,29 @@ pub fn condition_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
     if task.report.is_overdue() {
         return Some(TaskCondition::Overdue);
     }
+    if task.report.state == TaskState::Running {
+        return proof_of(views, task);
+    }
     attempts::end_of(views, &task.report).map(|_| TaskCondition::GivenUp)
+}
+
+/// Says whether the version of a running task has worked, if the service's `UpdateStatus` suggests the opposite.
+fn proof_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
+    let report = &task.report;
+    let service = views.service(&report.service)?;
+    let verdict = views.verdict(&service.id);
+    if views.has_worked(&service.id) {
+        return verdict.is_open().then_some(TaskCondition::Proven);
+    }
+    if verdict != Verdict::Completed || report.revision != service.revision {
+        return None;
+    }
+
+    // The symptom appears at once, and the node adds the error when it has waited long enough.
+    let symptoms = views.symptoms.get(&task.node);
+    let is_on_loopback = symptoms.is_some_and(|all| all.contains_key(&Symptom::LoopbackOnly(report.id)));
+    let is_unreachable = is_on_loopback && !report.error.is_empty();
+    Some(if is_unreachable { TaskCondition::Unreachable } else { TaskCondition::Unproven })
 }
 
 /// Returns the reason why a task has failed or is lost.
