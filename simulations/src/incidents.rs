@@ -28,7 +28,7 @@ use crate::parallel;
 
 type Incident = fn(&mut Site) -> Result<(), Harm>;
 
-const INCIDENTS: [(&str, Incident); 24] = [
+const INCIDENTS: [(&str, Incident); 26] = [
     ("a stale manager deploys a database again", stale_deployment),
     ("a node returns with a volume that nobody knew", forgotten_volume),
     ("a node becomes active next to anonymous volumes", rebalancing),
@@ -53,6 +53,8 @@ const INCIDENTS: [(&str, Incident); 24] = [
     ("a machine is replaced again and again", removals::replacements),
     ("a manager is cut off during an update", updates::cut_off_manager),
     ("a machine fails during an update to a server that exits with 0", updates::stopped_server),
+    ("a late replica fails after its version has worked", updates::late_replica),
+    ("an update fails after a first version that never ran", updates::untried_first_version),
 ];
 
 /// Commands that each change another setting.

@@ -33,6 +33,11 @@ pub enum Assertion {
     Names,
     NamesFresh,
     Objects,
+    OutcomesBase,
+    OutcomesBlocked,
+    OutcomesCompleted,
+    OutcomesRollback,
+    OutcomesWorked,
     Outsiders,
     Over,
     Overruled,
@@ -42,6 +47,7 @@ pub enum Assertion {
     Relay,
     Removed,
     Replicas,
+    RolloutsBlocked,
     RolloutsParallelism,
     RolloutsStartFirst,
     RolloutsVerdicts,
@@ -107,7 +113,7 @@ mod tests {
 
     #[test]
     fn every_checker_records_an_assertion() {
-        let without_checks = ["assertions.rs", "drift.rs", "exceptions.rs", "witnessed.rs", "writers.rs"];
+        let without_checks = ["assertions.rs", "drift.rs", "exceptions.rs", "trials.rs", "witnessed.rs", "writers.rs"];
         for entry in fs::read_dir("src/checkers").expect("the folder exists") {
             let path = entry.expect("the folder is readable").path();
             if path.is_file() && !without_checks.iter().any(|name| path.ends_with(name)) {

@@ -62,7 +62,6 @@ exceptions! {
     ReplicasQueued: "replicas: a slot waits behind slots that have no room",
     ReplicasTrapped: "replicas: only a broken host is eligible",
     RolloutsNoManager: "rollouts: no manager can write the verdict",
-    RolloutsNoSlots: "rollouts: no slot is assigned",
     SchedulesAfterFault: "schedules: a wrong clock or a fault may hide a missed tick",
     SchedulesNoManager: "schedules: no manager is up to start a run",
     SchedulesNoSlots: "schedules: a successful run may have had no slots",

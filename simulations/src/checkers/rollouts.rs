@@ -1,60 +1,116 @@
-//! Promise 4: every rollout finishes, all nodes agree on its outcome, and it respects its parallelism.
+//! Promise 4: every rollout ends unless only blocked replicas are left, all nodes agree on its outcome, and it respects
+//! its parallelism.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use shoal_cluster::id::RolloutDirection;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
 use shoal_cluster::plan::rollout::{self, Goal, Step, Tally};
+use shoal_cluster::reports::start_failures::Cause;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::assertions::Assertion;
 use super::exceptions::Exception;
+use super::outcomes;
+use super::trials::{CLOCK_PERCENT, Trial};
 use crate::containers::{Container, Phase};
 use crate::node::Node;
 use crate::world::World;
 
-/// The percentage of a duration that must have passed in true time. The nodes' clocks run up to 2 % fast.
-const CLOCK_PERCENT: u64 = 97;
-
 /// How many slots and tasks the error message lists for a stuck rollout.
 const SHOWN_MAX: usize = 20;
 
-/// Checks that every rollout has finished with the same verdict on all nodes.
+/// Checks that every rollout has come as far as it can, with the same outcome on all nodes.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((first, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     for (index, other) in world.up() {
         for service in core.intent().services() {
-            let verdicts = [core, other].map(|core| core.intent().verdict(service));
+            let outcomes = [core, other].map(|core| core.intent().outcome(service));
             Assertion::RolloutsVerdicts.reach_if(index != first && service.rollout.is_some());
-            if verdicts[0] != verdicts[1] {
+            if outcomes[0] != outcomes[1] {
                 let name = &service.spec.name;
                 return Err(format!(
-                    "nodes {first} and {index} have the verdicts {verdicts:?} for the rollout of {name}"
+                    "nodes {first} and {index} have the outcomes {outcomes:?} for the rollout of {name}"
                 ));
             }
         }
     }
 
-    // A rollout without any assigned slot cannot make progress.
-    let has_slots = |service: &&Service| {
-        !Exception::RolloutsNoSlots.when(core.plan().assignments.slots(&service.id).next().is_none())
-    };
-    // Without a majority, no task of a fenced service may start.
-    let may_start =
-        |service: &&Service| !Exception::NoMajority.when(service.spec.is_fenced() && !core.membership().has_majority());
-    let mut rolling = core
-        .intent()
-        .rolling()
-        .filter(has_slots)
-        .filter(may_start)
-        .filter(|it| !Exception::RolloutsNoManager.when(lacks_only_a_manager(world, core, it)));
-    match rolling.find(|service| !waits_for_room(world, core, service)) {
-        Some(service) => {
-            Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
+    for service in core.intent().services().filter(|service| !service.spec.mode.is_job()) {
+        let Some(awaited) = awaited(world, core, service) else { continue };
+
+        // Without a majority, no task of a fenced service may start.
+        if Exception::NoMajority.when(service.spec.is_fenced() && !core.membership().has_majority())
+            || Exception::RolloutsNoManager.when(lacks_only_a_manager(world, core, service))
+            || waits_for_room(world, core, service)
+        {
+            continue;
         }
-        None => Ok(()),
+        return Err(format!("the rollout of {} waits for {awaited}: {}", service.spec.name, state(core, service)));
     }
+    Ok(())
+}
+
+/// What must still happen to a rollout in a healed world.
+#[derive(Clone, Copy, Debug)]
+enum Awaited {
+    /// This slot has a node that can start the target, but has neither passed nor failed.
+    Slot(u32),
+    /// No slot is left, but the rollout is open.
+    End,
+    /// A replica runs the target and only blocked slots are left, but the version does not count as working.
+    Proof,
+}
+
+impl fmt::Display for Awaited {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Slot(slot) => write!(f, "slot {slot}"),
+            Self::End => f.write_str("its verdict"),
+            Self::Proof => f.write_str("the verdict that its version has worked"),
+        }
+    }
+}
+
+/// Returns `None` if a rollout has ended or has only blocked slots left, and its version has worked if it runs.
+fn awaited(world: &World, core: &Cluster, service: &Service) -> Option<Awaited> {
+    let outcome = core.intent().outcome(service);
+    if outcome.is_final() || outcome.verdict.is_paused() {
+        return None;
+    }
+
+    let assigned = core.plan().assignments.slots(&service.id);
+    let unblocked: BTreeMap<u32, NodeId> =
+        assigned.filter(|(_, node)| !is_faulty_host(world, core, service, *node)).collect();
+
+    if outcome.verdict.is_open() {
+        let trials = outcomes::trials(world, service, outcome.verdict);
+        if let Some(slot) = unblocked.keys().find(|slot| trials.get(slot).is_none_or(|trial| *trial == Trial::Open)) {
+            return Some(Awaited::Slot(*slot));
+        }
+
+        // A global service needs one slot, and leaves out the others if they are blocked.
+        let wanted = if service.spec.mode.is_global() { 1 } else { service.spec.replicas as usize };
+        if unblocked.len() >= wanted {
+            return Some(Awaited::End);
+        }
+        Assertion::RolloutsBlocked.reach();
+    }
+
+    let runs_target = |node: &Node| {
+        let mut ours = node.containers.running().filter(|order| order.service == service.id);
+        ours.any(|order| order.revision == service.revision && unblocked.get(&order.slot) == Some(&node.id))
+    };
+    (!outcome.has_worked && world.nodes.iter().any(runs_target)).then_some(Awaited::Proof)
+}
+
+/// Returns `true` if the target has failed to start on a node, and the node blames its host.
+fn is_faulty_host(world: &World, core: &Cluster, service: &Service, node: NodeId) -> bool {
+    let failure = core.reports().of(&node).and_then(|report| report.start_failures.get(&(service.id, service.revision)));
+    failure.is_some_and(|failure| failure.cause == Cause::Host)
+        && world.watch.trials.has_refused(service.id, service.revision, node)
 }
 
 /// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
@@ -64,19 +120,17 @@ fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> boo
 
 /// Describes the progress of a rollout, for an error message.
 fn state(core: &Cluster, service: &Service) -> String {
-    let verdict = core.intent().verdict(service);
-    let goal = Goal::of(service, core.intent().outcome(service));
+    let outcome = core.intent().outcome(service);
+    let goal = Goal::of(service, outcome);
     let tally = Tally::of(service, &goal, core.state());
     let watermark = rollout::watermark(service, &goal, core.state());
-    let open = tally.steps.iter().filter(|(_, step)| !matches!(step, Step::Passed | Step::Failed));
     let tasks = core.reports().iter().flat_map(|(_, report)| report.tasks.values());
     let tasks = tasks.filter(|task| task.service == service.id && !task.state.is_final());
     let tasks: Vec<_> = tasks.map(|task| (task.slot, task.revision == goal.target.revision, task.state)).collect();
 
-    let open = abbreviate(open);
-    let failed = abbreviate(&tally.failures.slots);
+    let steps = abbreviate(tally.steps.iter().filter(|(_, step)| **step != Step::Passed));
     let tasks = abbreviate(&tasks);
-    format!("{verdict:?}, watermark {watermark:?}, open {open}, failed {failed}, {:?}, tasks {tasks}", goal.config)
+    format!("{outcome:?}, watermark {watermark:?}, not passed {steps}, {:?}, tasks {tasks}", goal.config)
 }
 
 /// Formats the first [`SHOWN_MAX`] items and the number of remaining items.

@@ -17,11 +17,13 @@ use super::drift::Drift;
 use super::exceptions::{self, Exception};
 use super::fenced::Fenced;
 use super::jobs::{self, Done};
+use super::outcomes::Writes;
 use super::over::{self, Over};
 use super::removed::Removed;
 use super::rollouts::{self, Moves};
 use super::room;
 use super::schedules::Ticks;
+use super::trials::Trials;
 use super::volumes::Claims;
 use super::witnessed::Witnessed;
 use super::writers;
@@ -42,6 +44,8 @@ pub(crate) struct Watch {
     /// For each slot and node, when the last task exited and in which epoch of the node.
     slots: BTreeMap<(ServiceId, u32), BTreeMap<NodeId, (u64, u64)>>,
     moves: Moves,
+    pub(crate) trials: Trials,
+    pub(super) writes: Writes,
     /// IPv4 addresses that are shared.
     pub(crate) shared_addresses: SharedAddresses,
     /// The completed slots of jobs.
@@ -65,6 +69,7 @@ impl Watch {
     pub(crate) fn ended(&mut self, at_us: u64, nodes: &[Node], node: usize, container: &Container, by_itself: bool) {
         let order = &container.order;
         self.moves.ended(at_us, order, container.ran_us(at_us), by_itself);
+        self.trials.ended(at_us, nodes[node].id, container, by_itself);
         if container.phase == Phase::Starting {
             return;
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder};
 
@@ -44,8 +45,8 @@ fn inject_fault(site: &mut Site) {
     }
 }
 
-fn expect_image(site: &Site, image: &str) -> Result<(), Harm> {
-    let running = site.model.running("web", REPLICAS as usize)?;
+fn expect_image(site: &Site, image: &str, replicas: u32) -> Result<(), Harm> {
+    let running = site.model.running("web", replicas as usize)?;
     match running.iter().find(|(_, order)| order.spec.image.reference != image) {
         Some((_, order)) => Err(Harm::WrongRelease(order.spec.image.reference.clone())),
         None => Ok(()),
@@ -64,7 +65,7 @@ pub(super) fn cut_off_manager(site: &mut Site) -> Result<(), Harm> {
     site.defect = None;
     site.recover()?;
     site.wait(60)?;
-    expect_image(site, NEW)
+    expect_image(site, NEW, REPLICAS)
 }
 
 /// The new release exits with 0, like a server that puts itself in the background.
@@ -74,5 +75,44 @@ pub(super) fn stopped_server(site: &mut Site) -> Result<(), Harm> {
     inject_fault(site);
     site.wait(60)?;
     site.recover()?;
-    expect_image(site, OLD)
+    expect_image(site, OLD, REPLICAS)
+}
+
+/// One replica has no node until the others have run the new release for a while, and then fails on its machine.
+pub(super) fn late_replica(site: &mut Site) -> Result<(), Harm> {
+    let late = any_machine(site);
+    site.set_availability(late, Availability::Drain)?;
+
+    let mut web = service("web");
+    web.replicas = site.machines.len() as u32;
+    web.placement.replicas_per_node_max = 1;
+    web.update.failure_action = FailureAction::Rollback;
+    deploy(site, late, &web)?;
+    site.update(late, "web", |spec| NEW.clone_into(&mut spec.task.image.reference))?;
+    site.wait(40)?;
+
+    site.defect = Some(Defect { image: NEW, machine: Some(late), exit_code: 1 });
+    site.set_availability(late, Availability::Active)?;
+    site.wait(30)?;
+    site.defect = None;
+    site.wait(70)?;
+    expect_image(site, NEW, web.replicas)
+}
+
+/// The first version has never had a replica, so a failed update has nothing to return to.
+pub(super) fn untried_first_version(site: &mut Site) -> Result<(), Harm> {
+    let mut web = service("web");
+    web.replicas = 0;
+    web.update.failure_action = FailureAction::Rollback;
+    deploy(site, site.machines[0], &web)?;
+
+    site.defect = Some(Defect { image: NEW, machine: None, exit_code: 1 });
+    site.update(site.machines[0], "web", |spec| {
+        spec.replicas = 1;
+        NEW.clone_into(&mut spec.task.image.reference);
+    })?;
+    site.wait(15)?;
+    site.defect = None;
+    site.wait(45)?;
+    expect_image(site, NEW, 1)
 }

@@ -29,7 +29,7 @@ pub(super) static COMMANDS: [Kind; 23] = [
     Kind::command("deploy-typo", can_deploy, |it, _| deploy(it, None, true)),
     Kind::command("deploy-again", can_deploy_again, deploy_again),
     Kind::command("update", |_, _| true, |it, _| update_image(it, false)),
-    Kind::command("canary", |it, _| web(it).current.replicas > 1, |it, _| update_image(it, true)),
+    Kind::command("canary", can_start_canary, |it, _| update_image(it, true)),
     Kind::command("promote", |it, _| web(it).is_canary_waiting, promote),
     Kind::command("rollback", |it, _| it.requests().services.values().any(|it| it.previous.is_some()), roll_back),
     Kind::command("rollback-to-first", can_roll_back_to_first, roll_back_to_first),
@@ -90,6 +90,11 @@ fn deploy_again(scenario: &mut Scenario, _: Nodes) {
 
     let paused = [Service::Db, Service::Queue, Service::Wiki, Service::Writer, Service::Uploads, Service::Ledger];
     scenario.deploy(u64::MAX - u64::from(release.number), &paused, release, false);
+}
+
+/// Whether a first version that has only just started counts as working depends on which reports have arrived.
+fn can_start_canary(scenario: &Scenario, _: Nodes) -> bool {
+    web(scenario).current.replicas > 1 && web(scenario).has_base
 }
 
 fn update_image(scenario: &mut Scenario, has_canary: bool) {

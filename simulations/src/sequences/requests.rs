@@ -42,6 +42,8 @@ pub(super) struct History {
     pub(super) was_empty: bool,
     /// Containers of earlier releases belong to a removed service with the same name.
     pub(super) created_with: u32,
+    /// Whether any contents have worked. Until then, the service has no version for a canary or an automatic rollback.
+    pub(super) has_base: bool,
     /// The contents that have worked in all tasks, with the most recent last.
     worked: Vec<Contents>,
     /// Whether the service had a canary option when all tasks last worked.
@@ -51,7 +53,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Starts the history of a service whose first release works.
+    /// Starts the history of a service whose first release has no flaw, but has yet to run.
     pub(super) fn new(settings: Settings) -> Self {
         Self {
             current: settings,
@@ -61,6 +63,7 @@ impl History {
             is_canary_waiting: false,
             was_empty: false,
             created_with: settings.contents.release.number,
+            has_base: false,
             worked: vec![settings.contents],
             had_canary: false,
             rejected: Vec::new(),
@@ -91,6 +94,7 @@ impl History {
         let contents = self.current.contents;
         self.worked.retain(|other| !other.differs_only_in_secret(contents));
         self.worked.push(contents);
+        self.has_base = true;
         self.had_canary = self.current.has_canary;
     }
 
@@ -128,7 +132,7 @@ impl History {
         let contents = self.current.contents;
         let is_unfinished = self.cause == Cause::Update && !self.was_empty && !self.has_worked(contents);
         let was_scaled = self.previous.is_some_and(|previous| previous.contents == contents);
-        if self.is_canary_waiting || (is_unfinished && was_scaled) {
+        if self.is_canary_waiting || (is_unfinished && was_scaled && self.has_base) {
             return Some(Settings { has_canary: self.had_canary, ..self.last_working() });
         }
         self.previous
@@ -156,7 +160,7 @@ impl History {
         }
         self.is_canary_waiting = false;
         self.change(target, Cause::Rollback);
-        if self.has_worked(target.contents) {
+        if self.has_base && self.has_worked(target.contents) {
             self.prove();
         }
     }

@@ -152,6 +152,7 @@ impl World {
         }
 
         self.ledger.containers_started += 1;
+        self.watch.trials.started(&order);
         self.watch.contents.runs(self.at_us, &self.nodes, node, &order);
         self.note(node, order.service);
         if let Err(what) = self.watch.runs(&self.nodes, node, &order) {
@@ -208,8 +209,11 @@ impl World {
 
             let by_itself = container.phase != Phase::Stopping;
             self.watch.ended(self.at_us, &self.nodes, node, &container, by_itself);
-            if by_itself && exit_code == Some(0) && workload::is_of_job(&container.order) {
-                self.did_work(node, &container);
+            if by_itself && exit_code == Some(0) {
+                self.watch.trials.did_work(&container.order);
+                if workload::is_of_job(&container.order) {
+                    self.did_work(node, &container);
+                }
             }
 
             if let Some(exit_code) = exit_code.filter(|_| by_itself && !self.nodes[node].is_up()) {

@@ -12,7 +12,7 @@ use shoal_cluster::record::Record;
 use shoal_cluster::{Action, Cluster, Input, NodeId, wire};
 
 use super::{Event, REMEMBERED, RETRY, World};
-use crate::checkers::{overruled, removed};
+use crate::checkers::{outcomes, overruled, removed};
 use crate::options::{Fault, Sabotage};
 
 /// The message kinds that carry entries and reports: ranges, pushes, repairs and deltas.
@@ -119,6 +119,10 @@ impl World {
 
     /// Makes a batch durable. Returns `false` if the daemon crashed or stopped instead.
     fn persist(&mut self, node: usize, records: Vec<Vec<u8>>) -> bool {
+        // This comes first, because a write that a crash tears can still reach the disk.
+        let entries = removed::entries(&records);
+        outcomes::written(self, node, &entries);
+
         for record in &records {
             self.trace.record(self.at_us, node, "persist", record);
             if self.crashes_now(node) {
@@ -131,7 +135,6 @@ impl World {
         }
 
         overruled::note_collected(self, node, &records);
-        let entries = removed::entries(&records);
         if records.is_empty() || self.nodes[node].disk.append(self.at_us, records).is_ok() {
             self.watch.done.stored(&self.nodes[node], &entries);
             self.watch.witnessed.stored(self.at_us, &self.nodes[node], self.nodes[0].id, &entries);
