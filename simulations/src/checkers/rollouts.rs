@@ -108,7 +108,8 @@ fn awaited(world: &World, core: &Cluster, service: &Service) -> Option<Awaited> 
 
 /// Returns `true` if the target has failed to start on a node, and the node blames its host.
 fn is_faulty_host(world: &World, core: &Cluster, service: &Service, node: NodeId) -> bool {
-    let failure = core.reports().of(&node).and_then(|report| report.start_failures.get(&(service.id, service.revision)));
+    let failure =
+        core.reports().of(&node).and_then(|report| report.start_failures.get(&(service.id, service.revision)));
     failure.is_some_and(|failure| failure.cause == Cause::Host)
         && world.watch.trials.has_refused(service.id, service.revision, node)
 }
