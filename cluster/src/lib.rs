@@ -207,7 +207,7 @@ impl Cluster {
         }
 
         let mut agent = Agent::new(own, epoch);
-        agent.avoided_blocks.clone_from(&config.avoided_blocks);
+        agent.avoid_blocks(config.avoided_blocks.clone());
         agent.inherit(&intent);
 
         let mut ctx = Context {
@@ -477,7 +477,7 @@ impl Cluster {
         }
 
         if self.ctx.others_count() > 0 && mono.since(self.ctx.membership.poll_timeout()) >= PAUSE_MIN {
-            self.task_controller.agent.resumed_at = Some(mono);
+            self.task_controller.agent.resume(mono);
         }
 
         self.ctx.now = Now { mono, wall_ms: now.wall_ms };

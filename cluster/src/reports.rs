@@ -21,6 +21,7 @@ pub mod recovery;
 pub mod stability;
 pub mod standing;
 pub mod start_failures;
+pub mod stop;
 pub mod symptoms;
 pub mod task;
 pub mod usage;

@@ -1,5 +1,6 @@
 //! Checks the project's structural rules: dependencies between crates and modules, comments, links and scripts.
 
+mod agent;
 mod client;
 mod features;
 mod imports;

@@ -3,19 +3,28 @@
 extern crate std;
 
 use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::resources::block;
 use super::*;
 use crate::address::Addresses;
 use crate::crdt::Actor;
+use crate::id::{ServiceId, TaskId};
 use crate::intent::Intent;
 use crate::intent::model::service::{RestartCondition, RestartPolicy, Service};
+use crate::io::{Event, TaskCommand, TaskOrder, TaskOutcome};
 use crate::limits::{ERROR_BYTES_MAX, TASK_HISTORY_PER_SLOT};
 use crate::membership::Membership;
 use crate::membership::member::MemberState;
 use crate::plan::tests::{id, membership, report, report_past, service, task};
 use crate::plan::{self, Plan};
+use crate::reports::attempts::Attempts;
 use crate::reports::attempts::Next;
+use crate::reports::item::Failures;
+use crate::reports::stop::StopReason;
+use crate::reports::task::{TaskReport, TaskState};
 use crate::reports::{Head, Reports};
 use crate::signer::HashSigner;
 use crate::wire::extension::FORMAT;

@@ -29,7 +29,7 @@ pub(crate) struct TaskController {
 impl TaskController {
     /// Creates a controller whose agent first reconciles when this node has caught up with the cluster.
     pub(crate) fn new(mut agent: Agent, stopped_slots: BTreeSet<(ServiceId, u32)>) -> Self {
-        agent.stopped_slots.clone_from(&stopped_slots);
+        agent.restore_stopped_slots(stopped_slots.clone());
         Self { agent, reconcile_due: true, decisions: Vec::new(), persisted_slots: stopped_slots, trust_changes: 0 }
     }
 
@@ -75,7 +75,7 @@ impl TaskController {
 
     /// Tells the agent which standalone containers need addresses.
     pub(crate) fn set_containers(&mut self, requests: Vec<ContainerRequest>) {
-        self.agent.containers.replace(requests);
+        self.agent.containers().replace(requests);
         self.reconcile_due = true;
     }
 
@@ -87,14 +87,13 @@ impl TaskController {
 
         self.reconcile_due = false;
         self.trust_changes = ctx.intent.trust_changes();
-        self.agent.awaits_key = false;
         self.agent.reconcile(ctx.now, ctx.state());
         true
     }
 
     /// Makes the agent reconcile if the key that it waits for may have arrived.
     pub(crate) fn watch_keys(&mut self, ctx: &Context) {
-        self.reconcile_due |= self.agent.awaits_key && self.trust_changes != ctx.intent.trust_changes();
+        self.reconcile_due |= self.agent.awaits_key() && self.trust_changes != ctx.intent.trust_changes();
     }
 
     /// Makes the agent reconcile at the next opportunity, even if the plan does not change again.
@@ -118,12 +117,12 @@ impl TaskController {
             }
             run_action(ctx, action);
         }
-        if let Some(containers) = self.agent.containers.poll() {
+        if let Some(containers) = self.agent.containers().poll() {
             ctx.reports.report_containers(&containers);
         }
 
-        if self.agent.stopped_slots != self.persisted_slots {
-            self.persisted_slots.clone_from(&self.agent.stopped_slots);
+        if *self.agent.stopped_slots() != self.persisted_slots {
+            self.persisted_slots.clone_from(self.agent.stopped_slots());
             ctx.outbox.persist(&Record::StoppedSlots(self.persisted_slots.clone()));
         }
     }

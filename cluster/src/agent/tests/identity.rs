@@ -74,7 +74,7 @@ fn id_of_a_forgotten_task_is_not_used_again() {
     let first = world.the_running();
 
     world.end(first, 1);
-    world.agent.forget_task(first);
+    world.agent.parts.tasks.forget(first, &mut world.agent.outbox);
     world.pass(SECOND * 600);
     assert_ne!(world.the_running(), first);
 }

@@ -200,7 +200,8 @@ fn start_first_drains_the_old_task_before_the_plan_knows_the_new_one() {
     world.settle();
     let cluster =
         StateRef { intent: &world.intent, membership: &world.membership, reports: &world.reports, plan: &plan };
-    world.agent.stop(world.now, old, cluster);
+    let turn = Turn::new(world.now, id(0), cluster);
+    act::drain::stop_task(&turn, &mut world.agent.parts.tasks, old, StopReason::Updated, &mut world.agent.outbox);
     world.settle();
 
     assert_eq!(world.drained, [old]);
