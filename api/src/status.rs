@@ -409,6 +409,9 @@ pub struct WhyAnswer {
     pub why: String,
     /// The nodes that the slot prefers but could not use, starting with its first choice.
     pub refused: Vec<String>,
+    /// Why the slot's previous task was stopped. Absent if that task ended by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped: Option<String>,
     /// The last health probe of the slot's task, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<FailedProbe>,

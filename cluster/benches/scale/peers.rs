@@ -207,6 +207,7 @@ impl Peers {
             origin: None,
             reported_end: None,
             is_stand_in: false,
+            stop_reason: None,
         };
         self.reports.get_mut(&node).unwrap().report_task(task.clone());
         self.tasks.insert((node, service, slot), task);

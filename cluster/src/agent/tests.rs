@@ -63,6 +63,8 @@ struct World {
     removed: Vec<TaskId>,
     drained: Vec<TaskId>,
     stopping: BTreeSet<TaskId>,
+    /// The reason for each stop, in order.
+    reasons: Vec<StopReason>,
     events: Vec<Event>,
     /// Whether containers start and stop immediately.
     instant: bool,
@@ -86,6 +88,7 @@ impl World {
             removed: Vec::new(),
             drained: Vec::new(),
             stopping: BTreeSet::new(),
+            reasons: Vec::new(),
             events: Vec::new(),
             instant: true,
             beside: false,
@@ -149,6 +152,10 @@ impl World {
         match action {
             AgentAction::Report(report) => {
                 let known = self.reports.of(&id(0)).and_then(|own| own.tasks.get(&report.id)).cloned();
+                if report.state == TaskState::Stopping && known.as_ref().is_none_or(|known| known.state < report.state)
+                {
+                    self.reasons.push(report.stop_reason.expect("every stop has a reason"));
+                }
                 assert!(
                     known.is_none_or(|known| known.state < report.state
                         || ((known.stable, known.proven) != (report.stable, report.proven))

@@ -12,6 +12,7 @@ use crate::io::{Action, TaskCommand, TaskEvent, TaskOrder};
 use crate::plan::placement::Assignments;
 use crate::record::Record;
 use crate::reports::containers::ContainerRequest;
+use crate::reports::stop::FORMAT_WITH_STOP_REASONS;
 
 #[derive(Clone, Debug)]
 pub(crate) struct TaskController {
@@ -142,7 +143,12 @@ impl TaskController {
 fn run_action(ctx: &mut Context, action: AgentAction) {
     match action {
         AgentAction::Task(command) => ctx.outbox.push(Action::Task(command)),
-        AgentAction::Report(report) => ctx.reports.report_task(report),
+        AgentAction::Report(mut report) => {
+            if ctx.intent.format() < FORMAT_WITH_STOP_REASONS {
+                report.stop_reason = None;
+            }
+            ctx.reports.report_task(report);
+        }
         AgentAction::Retract(id) => ctx.reports.retract_task(&id),
         AgentAction::ReportFailures(service, direction, failures) => {
             ctx.reports.report_failures(service, direction, failures.as_ref());

@@ -1,6 +1,12 @@
 //! The reasons why a node stops a task.
 
+use core::fmt;
+
 use serde::{Deserialize, Serialize};
+
+/// The first format in which nodes report the reasons. The previous release keeps too few items that it understands
+/// only in part, and would miss the stops of a node with many tasks.
+pub const FORMAT_WITH_STOP_REASONS: u16 = 19;
 
 /// Why a task was asked to stop. Nothing stops a task without one of these reasons.
 ///
@@ -29,11 +35,11 @@ pub enum StopReason {
     Duplicate,
     /// The task was a [stand-in](super::task::TaskReport::is_stand_in) for a task whose node has returned.
     PredecessorReturned,
-    /// The node is drained, and no successor can be waited for.
+    /// The node is drained, and the task cannot wait for a successor.
     NodeDrained,
     /// The node shuts down or leaves the cluster.
     NodeShutdown,
-    /// The plan no longer allows the slot on this node, and no successor can be waited for.
+    /// The plan no longer allows the slot on this node, and the task cannot wait for a successor.
     NodeUnsuitable,
     /// The node is over its capacity or the service's limit per node, and the slot's new node is full too.
     NodeFull,
@@ -70,5 +76,37 @@ impl StopReason {
             }
             _ => None,
         }
+    }
+}
+
+/// Formats the reason as a phrase about the task that is short enough for a table.
+impl fmt::Display for StopReason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::ServiceRemoved => "its service was removed",
+            Self::ScaledDown => "its service was scaled down",
+            Self::Updated => "replaced by another version",
+            Self::JobReplaced => "replaced by a newer run of the job",
+            Self::JobCompleted => "another task completed its work",
+            Self::Succeeded => "another node took over",
+            Self::Moved => "moved before it was ready",
+            Self::WriterMoves => "must exit before it moves",
+            Self::Unassigned => "lost its place before it was ready",
+            Self::Duplicate => "its replica had a second task",
+            Self::PredecessorReturned => "the task that it replaced came back",
+            Self::NodeDrained => "its node was drained",
+            Self::NodeShutdown => "its node shut down",
+            Self::NodeUnsuitable => "no longer allowed on its node",
+            Self::NodeFull => "its node was over a limit",
+            Self::RoomNeeded => "made room for another version",
+            Self::ResourcesNeeded => "another task needed its port or device",
+            Self::ResourceWithdrawn => "its device was withdrawn",
+            Self::AddressLost => "its node lost its addresses",
+            Self::VolumeLost => "its volume is on another node",
+            Self::VolumeHeld => "its volume was moving or outdated",
+            Self::CutOff => "its node was cut off",
+            Self::Unhealthy => "it failed a check",
+            Self::BeforeRestart => "its stop began before the daemon restarted",
+        })
     }
 }

@@ -5,6 +5,7 @@ use alloc::string::String;
 use serde::{Deserialize, Serialize};
 
 use super::origin::Origin;
+use super::stop::StopReason;
 use crate::address::Addresses;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::wire::extension::{Extensible, Field, extension_field};
@@ -48,6 +49,9 @@ pub struct TaskReport {
     /// Whether the task replaces a task on a node that has only just gone silent, and gives way if that node returns.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub is_stand_in: bool,
+    /// Why the task was asked to stop. It is missing before format 19, and for a task that an earlier daemon finished.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub stop_reason: Option<StopReason>,
 }
 
 impl Extensible for TaskReport {
@@ -55,6 +59,7 @@ impl Extensible for TaskReport {
         extension_field!(1, since 17, origin),
         extension_field!(2, since 18, reported_end),
         extension_field!(3, since 18, is_stand_in),
+        extension_field!(4, since 19, stop_reason),
     ];
 }
 

@@ -8,7 +8,8 @@ use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, Ser
 use shoal_cluster::intent::model::update::{FailureAction, UpdateOrder, Verdict};
 use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::listening::{Families, Listener};
-use shoal_cluster::reports::task::End;
+use shoal_cluster::reports::stop::StopReason;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{Command, Input, TaskEvent, TaskId};
 
 use crate::support::{World, node_id, spec};
@@ -326,4 +327,20 @@ fn other_nodes_learn_how_a_task_ended() {
 
     let report = &world.views(1).task(&id).unwrap().report;
     assert_eq!((report.reported_end, report.end()), (Some(End::Exited), Some(End::Exited)));
+}
+
+#[test]
+fn other_nodes_learn_why_a_task_stopped() {
+    for (mut world, reason) in [(World::settled(2), Some(StopReason::Updated)), (World::in_previous_format(2), None)] {
+        world.apply(0, Command::CreateService(app(1, RestartCondition::Any))).unwrap();
+        world.run(SECOND * 10);
+        let id = world.all_containers().next().unwrap().id;
+
+        update(&mut world, |spec| spec.task.force_update += 1);
+        world.run(SECOND * 20);
+        for node in 0..2 {
+            let report = &world.views(node).task(&id).unwrap().report;
+            assert_eq!((report.state, report.stop_reason, report.error.as_str()), (TaskState::Shutdown, reason, ""));
+        }
+    }
 }

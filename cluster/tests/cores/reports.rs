@@ -33,6 +33,7 @@ fn task(number: u8, state: TaskState) -> TaskReport {
         origin: None,
         reported_end: None,
         is_stand_in: false,
+        stop_reason: None,
     }
 }
 

@@ -77,6 +77,7 @@ impl ArchivedTask {
             origin: self.origin,
             reported_end: self.outcome.end,
             is_stand_in: false,
+            stop_reason: None,
         };
         TaskView { node, report, reachable: true, desired: false }
     }

@@ -18,6 +18,7 @@ pub mod ports;
 pub mod receivers;
 pub mod rollouts;
 pub mod schedules;
+pub mod stops;
 pub mod tasks;
 pub mod ties;
 pub mod upgrade;

@@ -78,6 +78,10 @@ fn update_during_slow_request(site: &Site, place: &str, entry: usize) -> Result<
         || Ok::<_, anyhow::Error>(site.ok("service ps slow --format {{.CurrentState}}")?.contains("Shutdown"));
     for _ in 0..20 {
         if stopped()? {
+            for command in ["service ps slow", "why slow.1"] {
+                let printed = site.ok(command)?;
+                ensure!(printed.contains("replaced by another version"), "{printed}");
+            }
             return site.ok("service rm slow").map(drop);
         }
         thread::sleep(Duration::from_millis(500));

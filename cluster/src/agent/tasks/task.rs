@@ -40,8 +40,6 @@ pub(crate) struct Task {
     pub(crate) has_anonymous_volume: bool,
     /// Whether the task stops by itself when the daemon is silent.
     pub(crate) has_lease: bool,
-    /// Why the task has been asked to stop.
-    stop_reason: Option<StopReason>,
     /// The generic resources that the task holds until it has finished.
     pub(crate) resources: Supplies,
     /// Increases with each task since the daemon started.
@@ -99,6 +97,7 @@ impl Task {
             origin: order.origin,
             reported_end: None,
             is_stand_in: false,
+            stop_reason: None,
         };
 
         let restart = order.spec.restart;
@@ -111,7 +110,6 @@ impl Task {
             written: order.spec.written_storage(),
             has_anonymous_volume: false,
             has_lease: order.fenced,
-            stop_reason: None,
             resources: order.resources.clone(),
             number,
             trial: None,
@@ -139,15 +137,15 @@ impl Task {
     /// Marks the task as stopping. Returns `false` if it was already stopping or finished.
     pub(super) fn stop(&mut self, now: Now, reason: StopReason) -> bool {
         // The first reason caused the stop, but an emergency also cuts a stop short that has already begun.
-        if !self.report.state.is_final() && (self.stop_reason.is_none() || reason.emergency().is_some()) {
-            self.stop_reason = Some(reason);
+        if !self.report.state.is_final() && (self.report.stop_reason.is_none() || reason.emergency().is_some()) {
+            self.report.stop_reason = Some(reason);
         }
         self.enter(now, TaskState::Stopping)
     }
 
     /// Returns the error of a task that has been stopped [in an emergency](StopReason::emergency).
     pub(crate) fn emergency(&self) -> Option<&'static str> {
-        self.stop_reason?.emergency()
+        self.report.stop_reason?.emergency()
     }
 
     fn enter(&mut self, now: Now, state: TaskState) -> bool {

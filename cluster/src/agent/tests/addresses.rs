@@ -53,6 +53,7 @@ fn tasks_move_when_the_block_is_lost() {
     assert_eq!(world.running(), [(1, 1), (2, 1)]);
     let running = world.own().into_iter().filter(|task| task.state == TaskState::Running);
     assert!(running.flat_map(|task| task.addresses.iter()).all(|address| after.contains(address)));
+    assert_eq!(world.reasons, [StopReason::AddressLost; 2]);
 }
 
 #[test]

@@ -158,6 +158,7 @@ fn minority_stops_fenced_tasks() {
     world.membership = seen(&[(1, Down), (2, Alive)]);
     pass_and_confirm(&mut world, FENCE + GRACE, &[2]);
     assert_eq!(world.running(), [(1, 1)], "two of three nodes are a majority, and node 1 has been down long enough");
+    assert_eq!(world.reasons, [StopReason::CutOff]);
 }
 
 /// In a cluster of two, every restart of the other daemon takes away the majority for a moment.
@@ -226,6 +227,7 @@ fn fenced_task_stops_before_it_moves() {
     world.assigned = Some(id(1));
     world.settle();
     assert!(world.running().is_empty());
+    assert_eq!(world.reasons, [StopReason::WriterMoves]);
 }
 
 #[test]

@@ -33,6 +33,7 @@ fn task_stops_during_a_hold_and_starts_afterwards() {
 
     hold(&mut world, &[]);
     assert_eq!(world.running().len(), 2, "the restart policy does not apply");
+    assert_eq!(world.reasons, [StopReason::VolumeHeld]);
 }
 
 #[test]

@@ -22,6 +22,7 @@ fn moved_task_waits_for_its_successor() {
 
     assert_eq!(world.in_state(TaskState::Shutdown), [(1, 1)]);
     assert_eq!(world.started.len(), 1);
+    assert_eq!(world.reasons, [StopReason::Succeeded]);
 }
 
 #[test]
@@ -37,6 +38,8 @@ fn exit_during_a_shutdown_is_neither_a_failure_nor_a_completion() {
 
         world.end(task, exit_code);
         assert_eq!(world.in_state(TaskState::Shutdown), [(1, 1)]);
+        let report = world.own()[0];
+        assert_eq!((report.stop_reason, report.error.as_str()), (Some(StopReason::NodeShutdown), ""));
     }
 }
 

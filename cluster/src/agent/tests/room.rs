@@ -80,6 +80,7 @@ fn drain_does_not_wait_for_a_full_node() {
     drain_node_0(&mut world);
     assert_eq!(world.plan().assignments.iter().collect::<Vec<_>>(), [((web.id, 1), id(1))]);
     assert_eq!(world.running(), []);
+    assert_eq!(world.reasons, [StopReason::NodeDrained]);
 }
 
 #[test]
@@ -138,6 +139,7 @@ fn task_stops_when_no_node_meets_constraints() {
     world.intent.write_node(4, &label(&[], 4));
     world.hand_over();
     assert_eq!(world.running(), []);
+    assert_eq!(world.reasons, [StopReason::NodeUnsuitable]);
 }
 
 /// Otherwise the old tasks would keep running unassigned, and the new tasks would wait for their room forever.

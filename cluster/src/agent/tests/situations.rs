@@ -37,6 +37,7 @@ fn task_is_reported_in_every_state() {
     world.settle();
     assert!(world.own().is_empty(), "tasks of a removed service are forgotten");
     assert_eq!(world.removed, [task]);
+    assert_eq!(world.reasons, [StopReason::ServiceRemoved]);
 }
 
 #[test]
@@ -55,6 +56,7 @@ fn unhealthy_task_fails_with_any_exit_code() {
 
     world.pass(Duration::from_secs(1));
     assert_eq!((world.running(), world.started.len()), ([(1, 1)].into(), 2));
+    assert_eq!(world.reasons, [StopReason::Unhealthy]);
 }
 
 #[test]
@@ -73,6 +75,7 @@ fn stopping_task_does_not_become_unhealthy() {
     world.event(TaskEvent::Unhealthy(task));
     world.end(task, 137);
     assert_eq!(world.own().iter().filter(|report| report.state == TaskState::Failed).count(), 0);
+    assert_eq!(world.reasons, [StopReason::ScaledDown]);
 }
 
 #[test]
