@@ -39,6 +39,9 @@ pub const GIVEN_UP: &str = "given up after";
 /// The label of an ended task that says how it ended, as a [`shoal_cluster::reports::task::End`].
 pub const END_LABEL: &str = "shoal.task.end";
 
+/// The label of a task that says why it was stopped, as a [`shoal_cluster::reports::stop::StopReason`].
+pub const STOP_LABEL: &str = "shoal.task.stop";
+
 /// The label of a pending task that has the [`PendingCode`] of its error.
 pub const PENDING_LABEL: &str = "shoal.task.pending";
 

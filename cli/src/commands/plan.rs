@@ -145,6 +145,9 @@ fn explain(answer: &WhyAnswer, slot: &str, output: &mut Output) -> anyhow::Resul
     if !answer.refused.is_empty() {
         output.line(&format!("ranked higher: {}", answer.refused.join(", ")))?;
     }
+    if let Some(reason) = &answer.stopped {
+        output.line(&format!("its previous task was stopped: {reason}"))?;
+    }
     if let Some(probe) = &answer.health {
         let code = if probe.exit_code < 0 { String::new() } else { format!(" with exit code {}", probe.exit_code) };
         output.line(&format!("health check failed{code} (task {} is {})", probe.task, probe.status))?;

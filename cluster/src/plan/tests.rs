@@ -148,6 +148,7 @@ pub(crate) fn task(number: u8, service: u8, slot: u32, state: TaskState, address
         origin: None,
         reported_end: None,
         is_stand_in: false,
+        stop_reason: None,
     }
 }
 

@@ -257,6 +257,7 @@ fn task() -> TaskReport {
         origin: None,
         reported_end: None,
         is_stand_in: false,
+        stop_reason: None,
     }
 }
 
@@ -375,6 +376,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         tmpfs_owner_vectors(),
         data_vectors(),
         restriction_vectors(),
+        stop_vectors(),
     ]
     .concat()
 }
@@ -385,6 +387,42 @@ fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {
         "value keeps restrictions",
         extension::encode(&stored(&restricted)).split_off(wire::encode(&stored(&restricted)).len()),
     )]
+}
+
+fn stop_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::reports::stop::StopReason::*;
+
+    let task = TaskReport { stop_reason: Some(Updated), ..task() };
+    let reasons = [
+        ServiceRemoved,
+        ScaledDown,
+        Updated,
+        JobReplaced,
+        JobCompleted,
+        Succeeded,
+        Moved,
+        WriterMoves,
+        Unassigned,
+        Duplicate,
+        PredecessorReturned,
+        NodeDrained,
+        NodeShutdown,
+        NodeUnsuitable,
+        NodeFull,
+        RoomNeeded,
+        ResourcesNeeded,
+        ResourceWithdrawn,
+        AddressLost,
+        VolumeLost,
+        VolumeHeld,
+        CutOff,
+        Unhealthy,
+        BeforeRestart,
+    ];
+    vec![
+        ("value task stop reason", extension::encode(&task).split_off(wire::encode(&task).len())),
+        ("value stop reasons", wire::encode(&reasons)),
+    ]
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {

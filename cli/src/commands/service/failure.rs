@@ -80,7 +80,7 @@ pub(super) fn condition_of(task: &Task) -> Option<TaskCondition> {
     code_of(task, CONDITION_LABEL)
 }
 
-fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {
+pub(super) fn code_of<T: DeserializeOwned>(task: &Task, label: &str) -> Option<T> {
     serde_json::from_value(task.labels.as_ref()?.get(label)?.as_str().into()).ok()
 }
 

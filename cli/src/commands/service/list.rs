@@ -5,9 +5,12 @@ use std::process::ExitCode;
 
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as PublishMode, Service, Task, TaskState};
 use clap::Args;
+use shoal_api::services::STOP_LABEL;
 use shoal_client::Client;
 use shoal_client::options::Filters;
+use shoal_cluster::reports::stop::StopReason;
 
+use super::failure::code_of;
 use super::{mode, schedule};
 use crate::commands::node;
 use crate::commands::objects::ListArgs;
@@ -158,6 +161,9 @@ pub(in crate::commands) async fn tasks_where(
     for (row, task) in rows.iter_mut().zip(&tasks) {
         if !how.list.is_plain() {
             row[1] = row[1].trim_start_matches(OLDER_TASK_PREFIX).to_owned();
+        } else if let Some(note) = stop_note(task) {
+            // Scripts use `--format`, and get the same state as from Docker.
+            row[5] = format!("{} ({note})", row[5]);
         }
         // A terminal gets the full error, because the table moves it to a line of its own if it does not fit.
         if let Some(error) =
@@ -178,6 +184,13 @@ pub(in crate::commands) async fn tasks_where(
         ("PORTS", "Ports"),
     ];
     how.list.print(columns, 0, &rows, output)
+}
+
+/// Returns why a task is stopping or was stopped, unless its error already says that.
+fn stop_note(task: &Task) -> Option<String> {
+    let reason = code_of::<StopReason>(task, STOP_LABEL).filter(|reason| reason.emergency().is_none())?;
+    let is_stopping = task.status.as_ref()?.state == Some(TaskState::RUNNING);
+    Some(if is_stopping { format!("stopping: {reason}") } else { reason.to_string() })
 }
 
 /// Sorts tasks by service and slot, and within a slot puts the task that should run first, then the newest.
@@ -283,6 +296,18 @@ mod tests {
 
         ended.labels = Some(HashMap::from([("com.docker.swarm.service.name".to_owned(), "web".to_owned())]));
         assert_eq!(names.service(&ended), "web");
+    }
+
+    #[test]
+    fn stopped_task_has_a_note() {
+        let note = |state, code: &str| {
+            let labels = Some(HashMap::from([(STOP_LABEL.to_owned(), code.to_owned())]));
+            stop_note(&Task { labels, ..task("a", 1, 100, state, "") })
+        };
+        assert_eq!(note(TaskState::SHUTDOWN, "node-drained").as_deref(), Some("its node was drained"));
+        assert_eq!(note(TaskState::RUNNING, "node-drained").as_deref(), Some("stopping: its node was drained"));
+        assert_eq!(note(TaskState::SHUTDOWN, "cut-off"), None, "the error has the reason");
+        assert_eq!(note(TaskState::SHUTDOWN, "of-a-newer-release"), None);
     }
 
     #[test]

@@ -97,6 +97,7 @@ fn accepted(service: ServiceId, slot: u32, on: NodeId) -> TaskView {
             origin: None,
             reported_end: None,
             is_stand_in: false,
+            stop_reason: None,
         },
         reachable: true,
         desired: true,

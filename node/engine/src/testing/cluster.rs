@@ -111,6 +111,7 @@ fn task(number: u8, slot: u32, revision: u64, on: u8, state: TaskState) -> TaskV
         origin: None,
         reported_end: None,
         is_stand_in: false,
+        stop_reason: None,
     };
 
     let reachable = on != 3;

@@ -18,7 +18,7 @@ use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::service_name;
 use shoal_operations::describe::ties::{Data, Tie};
-use shoal_operations::describe::{attempts, conditions, evidence, pending, ports, waits};
+use shoal_operations::describe::{attempts, conditions, evidence, pending, ports, stops, waits};
 use shoal_sys::readers;
 
 use crate::http::error::{ApiError, abbreviate};
@@ -82,6 +82,7 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
             node: None,
             why,
             refused: Vec::new(),
+            stopped: stops::last_in_slot(&views, (id, slot)),
             health: None,
             unchecked: None,
         }));
@@ -129,6 +130,7 @@ pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) ->
         why: explanation,
         unchecked: evidence::suggestion(&views, service),
         refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
+        stopped: stops::last_in_slot(&views, (id, slot)),
         health: super::health::failed_probe(&cluster, &views, (id, slot)).await,
     }))
 }

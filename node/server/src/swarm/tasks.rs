@@ -15,7 +15,7 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, TaskCondition};
+use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, STOP_LABEL, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
@@ -26,7 +26,7 @@ use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, Views};
 use shoal_engine::log_archive::Selection;
 use shoal_operations::describe::pending::PendingReasons;
 use shoal_operations::describe::tasks::{condition_of, error_of, numbers, spec_of};
-use shoal_operations::describe::{attempts, jobs};
+use shoal_operations::describe::{attempts, jobs, stops};
 use shoal_operations::monitoring::MonitoringAccess;
 
 use super::ports;
@@ -389,12 +389,16 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
         DockerState::SHUTDOWN
     };
 
+    let labels = label(END_LABEL, report.end())
+        .chain(label(CONDITION_LABEL, condition_of(views, task)))
+        .chain(label(STOP_LABEL, stops::reason_of(report)));
+
     Task {
         id: Some(report.id.to_string()),
         version: Some(ObjectVersion { index: Some(report.since_ms) }),
         created_at: Some(rfc3339(created_ms)),
         updated_at: Some(rfc3339(report.since_ms)),
-        labels: Some(label(END_LABEL, report.end()).chain(label(CONDITION_LABEL, condition_of(views, task))).collect()),
+        labels: Some(labels.collect()),
         spec: Some(task_spec(service, report.revision)),
         service_id: Some(report.service.to_string()),
         slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
@@ -439,6 +443,12 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         TaskState::Shutdown => (DockerState::SHUTDOWN, "shutdown"),
     };
 
+    // Clients take an error for a failure, so the reason for a stop is part of the message.
+    let message = match stops::reason_of(report) {
+        Some(reason) => format!("{message}: {reason}"),
+        None => message.to_owned(),
+    };
+
     let last = attempts::end_of(views, report);
     let error = error_of(views, task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
     // A task stays in the starting state until its container has passed the health check.
@@ -447,7 +457,7 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
     TaskStatus {
         timestamp: Some(rfc3339(report.since_ms)),
         state: Some(state),
-        message: Some(message.to_owned()),
+        message: Some(message),
         err: error,
         container_status: has_container.then(|| ContainerStatus {
             container_id: Some(report.id.to_string()),
