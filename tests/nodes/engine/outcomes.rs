@@ -86,8 +86,8 @@ fn overwritten_update_fails(engines: &mut Engines) -> Result<()> {
 
 fn first_version_on_loopback_does_not_converge(engines: &mut Engines) -> Result<()> {
     // With the health check, the task counts as running only once it listens.
-    let create = "shoal service create --name unheard --publish 8097:80 --health-tcp 80 --update-monitor 2s \
-        --stop-signal KILL --timeout 4s box:1 httpd -f -p 127.0.0.1:80";
+    let create = "shoal service create --name unheard --publish 8097:80 --update-monitor 2s --timeout 4s \
+        --health-cmd 'netstat -ltn | grep :80' --stop-signal KILL box:1 httpd -f -p 127.0.0.1:80";
     engines.fails(MANAGER, create, "has not converged in time")?;
 
     engines.sh(MANAGER, "shoal service update --label-add shoal.problems.ignore=port-not-listening unheard")?;
