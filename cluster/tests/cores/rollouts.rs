@@ -98,7 +98,10 @@ fn rolled_back_update_can_be_retried() {
     fail_until(&mut world, Verdict::RollbackCompleted);
     assert_eq!(revisions(&mut world), ["", ""]);
 
-    update(&mut world, |spec| spec.replicas = 3);
+    update(&mut world, |spec| {
+        spec.task.env = vec![BAD.to_owned()];
+        spec.replicas = 3;
+    });
     world.run_until("all have moved", |world| rollout(world).verdict == Verdict::Completed);
     assert_eq!(revisions(&mut world), [BAD; 3]);
 }

@@ -70,7 +70,7 @@ fn change(spec: &mut ServiceSpec, mut picks: impl FnMut(Fate) -> bool) {
         &mut || platforms.push((String::new(), String::new())),
         &mut || networks.push(Attachment::new(network(), Vec::new())),
         &mut || *mode = EndpointMode::DnsRr,
-        &mut || *ports = vec![port(9090)],
+        &mut || ports.push(port(8080)),
         &mut || image.reference = "web:2".into(),
         &mut || command.push("serve".into()),
         &mut || args.push("--fast".into()),
@@ -133,6 +133,7 @@ fn port(published: u16) -> Port {
 }
 
 /// Returns a node that runs release 1. Its task outlives a failed update, so that even its address must stay the same.
+/// It publishes no port, because a rollback does not reopen a port that the update has closed.
 fn running() -> World {
     let mut world = World::settled(1);
     world.run(MINUTE);
@@ -142,7 +143,6 @@ fn running() -> World {
     let mut web = spec("web", 1);
     set_release(&mut web, 1);
     web.labels.insert(HTTPS_LABEL.into(), "app.test:80".into());
-    web.endpoint.ports = vec![port(8080)];
     web.update.failure_action = FailureAction::Rollback;
     web.update.order = UpdateOrder::StartFirst;
     world.apply(0, Command::CreateService(web)).unwrap();
