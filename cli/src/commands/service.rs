@@ -143,6 +143,9 @@ pub struct WaitArgs {
     /// Whether the command changed only the number of replicas, and need not wait for the promotion of a canary.
     #[arg(skip)]
     pub(super) is_scaling: bool,
+    /// Whether the command has started an update, for which a rollback is a failure.
+    #[arg(skip)]
+    pub(super) is_update: bool,
 }
 
 // The flags of the Docker CLI that concern registries.
@@ -286,7 +289,8 @@ pub(super) async fn converge_all(
     let started = Instant::now();
     let mut overall = ExitCode::SUCCESS;
     for id in ids {
-        let wait = WaitArgs { timeout: wait.timeout.map(|total| total.saturating_sub(started.elapsed())), ..wait };
+        let timeout = wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
+        let wait = WaitArgs { timeout, is_update: !wait.is_scaling, ..wait };
         match converge(wait, id, client, output).await? {
             ExitCode::SUCCESS => {
                 let service = client.service(id).await?;
@@ -304,6 +308,8 @@ pub(super) async fn converge_all(
     Ok(overall)
 }
 
+const ROLLED_BACK: &str = "the update failed and was rolled back";
+
 /// Says why a service that has converged does not run the requested spec.
 fn update_failure(service: &Service, wait: WaitArgs) -> Option<&'static str> {
     // The replica count applies whatever becomes of an update.
@@ -312,7 +318,7 @@ fn update_failure(service: &Service, wait: WaitArgs) -> Option<&'static str> {
     }
 
     match service.update_status.as_ref()?.state {
-        Some(UpdateState::ROLLBACK_COMPLETED) => Some("the update failed and was rolled back"),
+        Some(UpdateState::ROLLBACK_COMPLETED) => Some(ROLLED_BACK),
         // A status without a state belongs to a pause that the last write has not ended.
         None => Some("the change is stored, but an earlier update is still paused"),
         _ => None,
@@ -327,20 +333,24 @@ mod tests {
 
     use super::*;
 
-    const WAIT: WaitArgs = WaitArgs { detach: false, quiet: false, timeout: None, is_scaling: false };
+    const WAIT: WaitArgs = WaitArgs { detach: false, quiet: false, timeout: None, is_scaling: false, is_update: false };
 
     /// A task whose start time is in the future because its node's clock is ahead.
     const TASKS: &str = r#"[{
         "DesiredState": "running", "Status": { "State": "running", "Timestamp": "2100-01-01T00:00:00Z" }
     }]"#;
 
-    /// Waits for a service on a mock node that returns this JSON for it.
     async fn converged(service: &'static str) -> ExitCode {
+        converged_with(service, TASKS).await
+    }
+
+    /// Waits for a service on a mock node that returns this JSON for it and its tasks.
+    async fn converged_with(service: &'static str, tasks: &'static str) -> ExitCode {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("shoal.sock");
         let node = Router::new()
             .route("/services/web", get(move || async move { service }))
-            .route("/tasks", get(|| async { TASKS }));
+            .route("/tasks", get(move || async move { tasks }));
         let listener = UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, node).await });
 
@@ -356,6 +366,21 @@ mod tests {
     async fn rolled_back_update_is_a_failure() {
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "completed" } }"#).await, ExitCode::SUCCESS);
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).await, ExitCode::FAILURE);
+    }
+
+    #[tokio::test]
+    async fn rollback_that_waits_for_a_node_ends_the_update() {
+        let service = r#"{
+            "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } }, "UpdateStatus": { "State": "rollback_started" }
+        }"#;
+        let tasks = r#"[
+            { "Slot": 1, "DesiredState": "running", "Status": { "State": "running" },
+              "Labels": { "shoal.task.condition": "proven" } },
+            { "Slot": 2, "DesiredState": "running", "Status": { "State": "pending" },
+              "Labels": { "shoal.task.pending": "volume" } }
+        ]"#;
+        let code = tokio::time::timeout(Duration::from_mins(1), converged_with(service, tasks)).await;
+        assert_eq!(code, Ok(ExitCode::FAILURE));
     }
 
     #[test]

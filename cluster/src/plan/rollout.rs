@@ -87,8 +87,8 @@ impl<'a> Goal<'a> {
 
         let backward = service.rollout.is_some_and(|rollout| rollout.backward);
         let config = if backward || verdict.is_back() { &service.spec.rollback } else { &service.spec.update };
-        // The tasks of a first version all start at once.
-        let delay = Duration::from_millis(if service.rollout.is_some() { config.delay_ms } else { 0 });
+        // The delay separates the slots of a rollout. The slots of a first version, or of scaling, start together.
+        let delay = Duration::from_millis(if verdict.is_completed() { 0 } else { config.delay_ms });
         if outcome.is_final() {
             return Self { target, base: None, config, stage: Stage::Settled, proof: None, delay };
         }

@@ -10,6 +10,7 @@ use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::PARTITION_LABEL;
+use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::limits::MESSAGE_BYTES_MAX;
 use shoal_cluster::reports::Head;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
@@ -191,13 +192,20 @@ fn digests_from_strangers_are_ignored() {
     assert!(world.routes[since..].iter().all(|(_, to)| *to != from));
 }
 
+/// Returns a service whose monitor period outlasts the test, so that its creation is its only write.
+fn without_verdict(name: &str, replicas: u32) -> ServiceSpec {
+    let mut spec = spec(name, replicas);
+    spec.update.monitor_ms = 3_600_000;
+    spec
+}
+
 #[test]
 fn changes_spread_despite_20_percent_loss() {
     let mut world = met(20, |_| {});
     world.loss_permille = 200;
     let mut late = 0;
     for round in 0..20 {
-        world.apply(round, Command::CreateService(spec(&format!("s{round}"), 1))).unwrap();
+        world.apply(round, Command::CreateService(without_verdict(&format!("s{round}"), 1))).unwrap();
         let took = world.run_until("all have it", |world| all_have(world, &format!("s{round}")));
         // A change that all pushes lose waits for anti-entropy. A round runs about every two seconds, and its messages
         // can be lost too.
@@ -212,7 +220,7 @@ fn changes_spread_despite_20_percent_loss() {
 #[test]
 fn compare_refreshes_the_agreement_view() {
     let mut world = met(20, |_| {});
-    world.apply(3, Command::CreateService(spec("web", 3))).unwrap();
+    world.apply(3, Command::CreateService(without_verdict("web", 3))).unwrap();
     world.run(Duration::from_secs(5));
 
     let agreed = |world: &mut World, number| {

@@ -74,6 +74,37 @@ fn late_failure_pauses_the_update_without_a_rollback() {
 }
 
 #[test]
+fn resuming_a_late_pause_never_rolls_back() {
+    let mut world = with_blocked_replica();
+    set_availability(&mut world, 1, Availability::Active);
+    world.run_failing(MINUTE, |node, _| node == 1);
+
+    world.update(0, |_| {});
+    assert_eq!(world.outcome(0), WAITING);
+    world.run_failing(MINUTE * 2, |node, _| node == 1);
+    assert_eq!(world.outcome(0), Outcome { verdict: Verdict::Paused, has_worked: true });
+}
+
+#[test]
+fn crash_of_a_replica_that_has_passed_does_not_pause_a_waiting_update() {
+    let mut world = with_blocked_replica();
+    world.run_failing(Duration::from_secs(10), |_, _| true);
+    world.run(MINUTE * 2);
+    assert_eq!((world.releases(), world.outcome(0)), (vec![2], WAITING));
+}
+
+#[test]
+fn scaling_up_from_zero_proves_a_version_without_the_delay() {
+    let mut world = created(0, |spec| spec.update.delay_ms = 600_000);
+    world.update(0, |spec| set_release(spec, 2));
+    world.run(MINUTE);
+
+    world.update(0, |spec| spec.replicas = 1);
+    world.run(MINUTE);
+    assert_eq!(world.outcome(0), Outcome::DONE);
+}
+
+#[test]
 fn scaling_away_the_blocked_replica_completes_the_update() {
     let mut world = with_blocked_replica();
     world.update(0, |spec| spec.replicas = 1);

@@ -14,7 +14,7 @@ fn world_with_history() -> World {
     let id = world.core(0).intent().services().next().unwrap().id;
     world.apply(0, Command::RemoveService(id)).unwrap();
     world.apply(0, Command::CreateService(spec("kept", 2))).unwrap();
-    world.run(Duration::from_secs(5));
+    world.run(Duration::from_secs(10));
     world
 }
 

@@ -146,8 +146,10 @@ fn broken_host_does_not_stop_an_update() {
                 world.nodes[first].refuses = fault;
 
                 update(&mut world, web);
-                world.run_until("the update ends", |world| world.views(0).verdict(&web) != Verdict::Progressing);
-                assert_eq!(world.views(0).verdict(&web), Verdict::Completed, "layout {number}, {order:?}");
+                world.run_until("the update ends", |world| !world.views(0).outcome(&web).is_moving());
+                // With one replica per node, the update waits for the broken host.
+                let verdict = if number == 2 { Verdict::Progressing } else { Verdict::Completed };
+                assert_eq!(world.views(0).verdict(&web), verdict, "layout {number}, {order:?}");
                 world.run_until("the node has a condition", |world| nodes_with_conditions(world) == [first]);
                 world.run_until("the other nodes run what they can", |world| {
                     tasks(world).filter(|task| is_new(task)).count() == [1, 6, 2, 2][number]
@@ -157,6 +159,7 @@ fn broken_host_does_not_stop_an_update() {
                 world.run_until("all slots are updated", |world| {
                     tasks(world).all(is_new) && tasks(world).count() == [1, 6, 3, 3][number]
                 });
+                world.run_until("the update completes", |world| world.views(0).outcome(&web).is_final());
             }
         }
     }
@@ -284,7 +287,9 @@ fn failed_rollback_pauses_or_shows_conditions() {
         let verdict = world.views(0).rollouts[&web].verdict;
         if verdict != Verdict::RollbackPaused {
             let empty: Vec<usize> = (0..3).filter(|node| world.nodes[*node].containers.is_empty()).collect();
-            assert_eq!((verdict, nodes_with_conditions(&mut world)), (Verdict::RollbackCompleted, empty), "{layout}");
+            // With one replica per node, the rollback waits for these hosts.
+            let expected = if layout == 2 { Verdict::RolledBack } else { Verdict::RollbackCompleted };
+            assert_eq!((verdict, nodes_with_conditions(&mut world)), (expected, empty), "{layout}");
         }
     }
 }

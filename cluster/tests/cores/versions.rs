@@ -88,6 +88,7 @@ fn contents_live_as_long_as_a_version_needs_them() {
     let mut spec = with_secret("web");
     spec.task.labels.insert(RELOAD_LABEL.into(), "HUP".into());
     world.apply(0, Command::CreateService(spec)).unwrap();
+    world.run(Duration::from_secs(10));
     let created = service(&world, "web");
     let first = world.core(0).intent().encrypted().current(&SECRET).unwrap();
 

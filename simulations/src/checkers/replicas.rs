@@ -235,6 +235,9 @@ fn count_tasks(
             if Exception::ExcludedByUpdate.when(is_global_without_nodes(core, &order.service)) {
                 continue;
             }
+            if !slots.contains_key(&key) && is_outdated_on_paused_node(core, node.id, order) {
+                continue;
+            }
             let Some(slot) = slots.get(&key) else { return Err(format!("{}, which nobody wants", task())) };
 
             let count = counts.entry(key).or_insert(0);
@@ -253,6 +256,16 @@ fn count_tasks(
         }
     }
     Ok(counts)
+}
+
+/// Returns `true` for the task of a global service that must keep running, because its node starts no successor.
+fn is_outdated_on_paused_node(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
+    let is_outdated = |service: &Service| service.spec.mode == Mode::Global && service.revision != order.revision;
+    is_paused(core, node) && core.intent().service(&order.service).is_some_and(is_outdated)
+}
+
+fn is_paused(core: &Cluster, node: NodeId) -> bool {
+    core.intent().nodes().get(&node).is_some_and(|node| node.spec.availability == Availability::Pause)
 }
 
 /// Returns `true` if a global service has been updated, and no node can run it.
@@ -308,10 +321,10 @@ fn stays_with_volumes(core: &Cluster, node: NodeId, order: &TaskOrder, at: NodeI
 fn awaits_move(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
     let Some(service) = core.intent().service(&order.service) else { return false };
     let verdict = core.intent().verdict(service);
-    let is_paused = core.intent().nodes().get(&node).is_some_and(|node| node.spec.availability == Availability::Pause);
     (verdict.is_open() || verdict.is_paused())
         && order.revision != service.revision
-        && (is_paused || core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&service.spec)))
+        && (is_paused(core, node)
+            || core.plan().inputs().nodes.iter().any(|it| it.id == node && !it.suits(&service.spec)))
 }
 
 /// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.

@@ -97,7 +97,7 @@ async fn follow(
             }
             format!(
                 "some tasks of service {name} still have the previous contents of {object}, because their successors \
-                 failed: run `shoal service ps {name}` to see why"
+                 did not start: run `shoal service ps {name}` to see why"
             )
         }
         held = until_canary_needs_operator(service, &ids[0], client) => {

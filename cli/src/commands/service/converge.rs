@@ -13,7 +13,8 @@ use shoal_cluster::intent::model::update::UpdateConfig;
 
 use super::canary::{CanaryWatch, replaced_message};
 use super::crash_loop::{self, CrashLoop};
-use super::{Progress, WaitArgs, failure};
+use super::overwritten::kept_by_rollback;
+use super::{Progress, ROLLED_BACK, WaitArgs, failure};
 use crate::commands::output::Output;
 
 /// How often the service is polled.
@@ -87,8 +88,16 @@ pub(in crate::commands) async fn converge(
             output.note(&format!("service {name} cannot start a task: {reason}"));
             return Ok(ExitCode::FAILURE);
         }
-        if let Some(error) = &progress.unreachable {
+        // A database may listen on loopback for as long as it loads its first data, so --timeout decides.
+        if let Some(error) = &progress.unreachable
+            && args.timeout.is_none_or(|timeout| started.elapsed() >= timeout)
+        {
             output.note(&failure::unreachable_message(name, error));
+            return Ok(ExitCode::FAILURE);
+        }
+        // A replica without a node keeps the rollback open, so the service would never converge.
+        if args.is_update && progress.is_rolled_back && progress.waits_only_for_pending_tasks() {
+            output.note(&format!("service {name}: {ROLLED_BACK}{}", kept_by_rollback(&service)));
             return Ok(ExitCode::FAILURE);
         }
 

@@ -52,8 +52,9 @@ pub(in crate::commands) fn overdue_message(service: &str) -> String {
 pub(in crate::commands) fn unreachable_message(service: &str, error: &str) -> String {
     let error = escape::line(error);
     format!(
-        "service {service} does not work: {error}. Its tasks keep running. Make the server listen on 0.0.0.0, or add \
-         the service label shoal.problems.ignore=port-not-listening if it needs no clients."
+        "service {service} does not work: {error}. Its tasks keep running. Make the server listen on 0.0.0.0. If it \
+         is still preparing its data, set --timeout to wait longer. If it needs no clients, add the service label \
+         shoal.problems.ignore=port-not-listening."
     )
 }
 

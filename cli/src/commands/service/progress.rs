@@ -395,6 +395,7 @@ impl Progress {
             parts.push(self.canary.as_deref().unwrap_or("updating").to_owned());
         }
         parts.extend(self.pending_reason.clone());
+        parts.extend(self.unreachable.clone());
         parts.join(", ")
     }
 

@@ -177,7 +177,7 @@ impl<'a> Rollout<'a> {
                 watch.canary.observe(service, self.client, output).await?;
             }
 
-            let mut has_new_outcome = watch.observe(service, own);
+            let mut has_new_outcome = watch.observe(service, own, self.wait.timeout.is_some());
             if has_starting && !watch.is_starting() {
                 watch.excuse_crashes();
             }

@@ -67,7 +67,7 @@ impl Watch<'_> {
     }
 
     /// Records the current state of the service. Returns `true` if this has changed its outcome.
-    pub(super) fn observe(&mut self, service: Option<&Service>, tasks: &[Task]) -> bool {
+    pub(super) fn observe(&mut self, service: Option<&Service>, tasks: &[Task], has_timeout: bool) -> bool {
         self.progress = service.map(|service| Progress::of(service, tasks).with_canary(self.canary.status.as_ref()));
 
         // Scaling replaces the status of a rollback with an ordinary update to the previous version, which succeeds.
@@ -83,7 +83,10 @@ impl Watch<'_> {
             Some((service, progress)) => {
                 let is_stable = self.stability.observe(progress, service, tasks);
                 let has_succeeded = if self.one_shot { progress.has_completed } else { is_stable };
-                order::failure(progress, self.one_shot).map(Err).or(has_succeeded.then_some(Ok(())))
+                // A database may listen on loopback for as long as it loads its first data, so --timeout decides.
+                let failure = order::failure(progress, self.one_shot)
+                    .filter(|failure| !(has_timeout && matches!(failure, Failure::Unreachable(_))));
+                failure.map(Err).or(has_succeeded.then_some(Ok(())))
             }
         };
 
@@ -217,9 +220,25 @@ mod tests {
         let mut watch = watch();
         for state in states {
             let service: Service = serde_json::from_value(json!({ "UpdateStatus": { "State": state } })).unwrap();
-            watch.observe(Some(&service), &[]);
+            watch.observe(Some(&service), &[], false);
         }
         watch.outcome
+    }
+
+    #[test]
+    fn server_on_loopback_is_awaited_only_with_a_timeout() {
+        let task = json!({
+            "DesiredState": "running",
+            "Labels": { "shoal.task.condition": "unreachable" },
+            "Status": { "State": "running" },
+        });
+        let tasks = [serde_json::from_value(task).unwrap()];
+
+        for has_timeout in [false, true] {
+            let mut watch = watch();
+            watch.observe(Some(&Service::default()), &tasks, has_timeout);
+            assert_eq!(watch.has_failed(), !has_timeout);
+        }
     }
 
     #[test]
@@ -228,13 +247,13 @@ mod tests {
         let service: Service = serde_json::from_value(spec).unwrap();
         let start = Instant::now();
         let mut watch = watch();
-        watch.observe(Some(&service), &[]);
+        watch.observe(Some(&service), &[], false);
         assert!(watch.is_starting());
 
         for minute in 0..=7 {
             let task = json!({ "ID": minute.to_string(), "Spec": {}, "Status": { "State": "failed", "Err": "exit" } });
             let tasks = [serde_json::from_value(task).unwrap()];
-            watch.observe(Some(&service), &tasks);
+            watch.observe(Some(&service), &tasks, false);
             assert!(!watch.is_starting() && !watch.has_failed());
 
             if minute <= 5 {

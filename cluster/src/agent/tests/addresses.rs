@@ -60,6 +60,7 @@ fn tasks_move_when_the_block_is_lost() {
 fn slots_wait_for_a_free_address() {
     let mut world = World::new(&[service(1, "web", 300, 1)]).recovered(Vec::new());
     assert_eq!(world.running().len(), 253);
+    world.pass(SECOND * 5);
     assert_eq!(world.agent.poll_timeout(), None, "the agent does not poll for an address");
 
     world.end(world.the_running(), 1);

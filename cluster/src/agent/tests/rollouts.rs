@@ -382,6 +382,7 @@ fn rollback_needs_its_own_stability_marks() {
 
     let mut early = world.own().into_iter().find(|task| task.slot == 3).expect("the task runs").clone();
     early.stable = Some(ROLLOUT.forward());
+    early.proven = Some(ROLLOUT.forward());
     world.reports.report_task(early);
     assert_eq!(arrived(&world), BTreeSet::from([1, 4]));
 }

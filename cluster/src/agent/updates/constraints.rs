@@ -17,6 +17,11 @@ fn is_excluded(node: &NodeId, service: &Service, cluster: StateRef<'_>) -> bool 
     cluster.plan.node_input(node).is_some_and(|input| !input.suits(&service.spec))
 }
 
+/// Returns `true` if a node takes no new tasks. [`may_keep`] rules out the nodes that must also give up their tasks.
+fn is_paused(node: &NodeId, cluster: StateRef<'_>) -> bool {
+    cluster.plan.node_input(node).is_some_and(|input| !input.active)
+}
+
 /// Returns `true` if a node may keep a task by the rules of the task's own revision.
 fn may_keep(node: &NodeId, task: &TaskReport, service: &Service, cluster: StateRef<'_>) -> bool {
     let Some(input) = cluster.plan.node_input(node) else { return false };
@@ -38,9 +43,10 @@ pub(crate) fn awaits_turn<'a>(
 ) -> bool {
     let is_outdated = task.state == TaskState::Running && task.revision != goals.of(service).target.revision;
     // A paused node starts no successor, so every update moves its slots.
-    let is_paused = cluster.plan.node_input(node).is_some_and(|input| !input.active);
     is_outdated
-        && (is_paused || is_excluded(node, service, cluster) || is_spread_by_force(cluster.intent, service))
+        && (is_paused(node, cluster)
+            || is_excluded(node, service, cluster)
+            || is_spread_by_force(cluster.intent, service))
         && may_keep(node, task, service, cluster)
         && !goals.reaches(service, task.slot)
 }
@@ -62,9 +68,16 @@ fn is_excluded_by_update(turn: &Turn<'_>, task: &Task) -> bool {
     let cluster = turn.cluster;
     let Some(service) = cluster.intent.service(&task.report.service) else { return false };
 
-    // The tasks of a global service have no successors. They stay only while no node at all can run the service.
-    if service.spec.mode.is_global() && cluster.plan.assignments.slots(&service.id).next().is_some() {
-        return false;
+    // The task of a global service has no successor elsewhere. It stays if its node is only paused,
+    // or while no node at all can run the service.
+    if service.spec.mode.is_global() {
+        let is_outdated = task.report.revision != service.revision;
+        if is_outdated && is_paused(&turn.own, cluster) && !is_excluded(&turn.own, service, cluster) {
+            return may_keep(&turn.own, &task.report, service, cluster);
+        }
+        if cluster.plan.assignments.slots(&service.id).next().is_some() {
+            return false;
+        }
     }
     is_excluded(&turn.own, service, cluster) && may_keep(&turn.own, &task.report, service, cluster)
 }

@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 use core::mem::discriminant;
 
 use super::{check_index, contents, deployments, https, objects, ports, reservations, volumes};
-use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
+use crate::control::{Context, verdicts};
 use crate::hash;
 use crate::id::{NodeId, ObjectId, RolloutId, ServiceId};
 use crate::intent::key::Key;
@@ -23,7 +23,7 @@ use crate::intent::model::service::host_access::FORMAT_WITH_HOST_ACCESS;
 use crate::intent::model::service::restrictions::FORMAT_WITH_RESTRICTIONS;
 use crate::intent::model::service::{Mode, Service, ServiceSpec, TaskSpec, anonymous};
 use crate::intent::model::stored::StoredService;
-use crate::intent::model::update::{Rollout, Verdict};
+use crate::intent::model::update::{Outcome, Rollout, Ruling, Verdict};
 use crate::io::{CommandError, Receipt, VersionError};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::plan::https::HttpsError;
@@ -420,9 +420,18 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     let previous = ctx.intent.service(&service.id);
     let obsolete_verdict = previous.filter(|previous| previous.rollout != service.rollout).map(verdict_key);
 
+    // A resumed update is a new rollout, which must not roll back a version that has worked.
+    let late_pause = Outcome { verdict: Verdict::Paused, has_worked: true };
+    let keeps_proof = obsolete_verdict.is_some()
+        && previous.is_some_and(|old| old.revision == service.revision && ctx.intent.outcome(old) == late_pause);
+
     let entry = ctx.intent.write_service(ctx.now.wall_ms, &service);
     ctx.publish(entry);
     delete_verdict(ctx, obsolete_verdict);
+    if keeps_proof {
+        let resumed = Outcome { verdict: Verdict::Progressing, ..late_pause };
+        verdicts::write(ctx, &Ruling::new(service.id, service.rollout_id(), resumed));
+    }
     Ok(Receipt::Service { id: service.id, version: service.version })
 }
 

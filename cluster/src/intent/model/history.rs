@@ -64,8 +64,8 @@ impl Service {
         self.history.iter().find(|kept| kept.revision == revision).map(|kept| &kept.spec)
     }
 
-    /// Returns the newest earlier version that has worked. Slots run its revision until the rollout reaches them, and a
-    /// rollback returns to it.
+    /// Returns the newest earlier version that has worked. Slots run its revision until the rollout reaches them, and
+    /// a rollback returns to it.
     pub fn base(&self) -> Option<&Kept> {
         self.history.iter().find(|kept| kept.ended == Ended::Completed)
     }

@@ -67,8 +67,8 @@ impl UpdateConfig {
     }
 }
 
-/// The first format in which a first version must prove itself, and a rollout waits for blocked slots. Earlier releases
-/// monitor no task of a first version, and would roll back a version that has worked.
+/// The first format in which a first version must prove itself, and a rollout waits for blocked slots. Earlier
+/// releases monitor no task of a first version, and would roll back a version that has worked.
 pub const FORMAT_WITH_PROOFS: u16 = 19;
 
 /// The longest delay and monitor time: 30 days.
@@ -245,9 +245,9 @@ impl Ruling {
 
     /// Orders concurrent verdicts. The greatest wins.
     ///
-    /// A completion beats a failure with the same authority, and so does a version that has worked. Its author has seen
-    /// the slots run the update, and may have reported that to the operator. Verdicts from before format 17 keep the
-    /// order of those releases.
+    /// A completion beats a failure with the same authority, and so does a version that has worked. Its author has
+    /// seen the slots run the update, and may have reported that to the operator. Verdicts from before format 17 keep
+    /// the order of those releases.
     pub(crate) fn rank(&self) -> (Authority, bool, bool, Self) {
         let is_completed = self.basis.is_some() && self.verdict == Verdict::Completed;
         let has_worked = self.has_worked_early && !self.verdict.is_back();

@@ -17,7 +17,8 @@ use serde::Serialize;
 use serde_json::Value;
 use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, STOP_LABEL, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
-use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::{Mode, Service};
 use shoal_cluster::intent::model::verbatim::{Verbatim, finished_tasks_kept, task_history_limit};
 use shoal_cluster::plan::next_task::{NextTask, after, stand_in};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
@@ -374,7 +375,10 @@ fn is_live(task: &TaskView) -> bool {
 /// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task.
 fn awaits_successor(views: &Views, task: &TaskView, service: Option<&Service>) -> bool {
     let Some(service) = service.filter(|service| service.spec.has_slot(task.report.slot)) else { return false };
-    let is_stranded = views.keeps_old_task(service, task.report.slot);
+    // A paused node keeps the outdated task of a global service, and clients must not wait for it to stop.
+    let is_paused = views.nodes.get(&task.node).is_some_and(|node| node.spec.availability == Availability::Pause);
+    let is_left_out = service.spec.mode == Mode::Global && is_paused && task.report.revision != service.revision;
+    let is_stranded = is_left_out || views.keeps_old_task(service, task.report.slot);
     task.reachable && task.report.state == TaskState::Running && (is_stranded || service.spec.has_stop_delay())
 }
 
