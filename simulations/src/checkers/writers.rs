@@ -4,7 +4,7 @@
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::intent::model::service::writers::Needs;
-use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
+use shoal_cluster::intent::model::update::{Outcome, UpdateOrder, Verdict};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
 /// Returns `true` if, according to this core's intent, the service must stop a task before the slot starts elsewhere.
@@ -14,8 +14,8 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
     let Some(service) = core.intent().service(id) else { return false };
     let spec = &service.spec;
 
-    let verdict = core.intent().verdict(service);
-    let may_start_previous = service.rollout.is_some() && matches!(verdict, Verdict::Progressing | Verdict::Paused);
+    let Outcome { verdict, has_worked } = core.intent().outcome(service);
+    let may_start_previous = !has_worked && matches!(verdict, Verdict::Progressing | Verdict::Paused);
     let previous = service.base().filter(|_| may_start_previous);
     let writes = writes_data(&service.spec.task) || previous.is_some_and(|base| writes_data(&base.spec.task));
 

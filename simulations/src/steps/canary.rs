@@ -64,7 +64,9 @@ pub(crate) fn violation(world: &World, node: usize, id: ServiceId) -> Option<Str
         return None;
     }
 
+    // After a rejection, the service's own revision is the old one.
+    let revision = service.failed_update().map_or(service.revision, |rejected| rejected.revision);
     let mut running = world.nodes[node].containers.running();
-    let early = running.find(|order| order.revision == service.revision && order.slot > TASKS)?;
+    let early = running.find(|order| order.revision == revision && order.slot > TASKS)?;
     Some(format!("slot {} runs the new revision before the promotion", early.slot))
 }
