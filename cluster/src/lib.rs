@@ -569,7 +569,10 @@ impl Cluster {
         self.task_controller.run_actions(ctx);
 
         let mut changed = format_changed || plan_changed || agent_ran;
-        if !self.plan_controller.is_postponed() {
+        if agent_ran {
+            // The agent's new reports may move slots, so a verdict waits for the plan of the next step.
+            self.rollout_controller.mark_due();
+        } else if !self.plan_controller.is_postponed() {
             changed |= self.rollout_controller.reconcile(ctx, changed);
         }
         changed |= self.schedule_controller.reconcile(ctx);

@@ -77,6 +77,11 @@ impl RolloutController {
         !rulings.is_empty()
     }
 
+    /// Makes the next run judge all rollouts, even if nothing changes until then.
+    pub(crate) fn mark_due(&mut self) {
+        self.is_waiting = true;
+    }
+
     /// Finds the owner of each open rollout.
     ///
     /// Another manager stays cached for as long as it is up, even if a new manager now ranks before it. It still ranks
