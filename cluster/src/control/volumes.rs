@@ -18,10 +18,34 @@ use crate::signer::AuthorProof;
 /// How long a manager uses a volume that no other node is known to have heard of, before it confirms the claim anyway.
 const ALONE: Duration = Duration::from_mins(10);
 
+/// A claim that has taken longer than this to reach another node was made without contact to the cluster.
+const IN_CONTACT: Duration = Duration::from_secs(1);
+
+/// How long a manager that has regained contact waits for the claims of the other nodes.
+const CATCH_UP: Duration = Duration::from_secs(5);
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeController {
-    /// When this node first saw each unconfirmed claim.
-    noticed: BTreeMap<VolumeName, Instant>,
+    unconfirmed: BTreeMap<VolumeName, Unconfirmed>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Unconfirmed {
+    /// When this node first saw the claim.
+    noticed: Instant,
+    /// When another node was first known to have stored this node's claim.
+    replicated: Option<Instant>,
+}
+
+impl Unconfirmed {
+    /// Returns `true` if this node has had the chance to hear of an established claim to the same volume.
+    fn is_due(self, now: Instant) -> bool {
+        match self.replicated {
+            // After a partition, the acknowledgement can overtake the other side's claim.
+            Some(at) => at.since(self.noticed) <= IN_CONTACT || now.since(at) >= CATCH_UP,
+            None => now.since(self.noticed) >= ALONE,
+        }
+    }
 }
 
 impl VolumeController {
@@ -32,11 +56,18 @@ impl VolumeController {
         }
 
         let unconfirmed = ctx.intent.unconfirmed_volumes();
-        self.noticed.retain(|name, _| unconfirmed.contains_key(name));
+        self.unconfirmed.retain(|name, _| unconfirmed.contains_key(name));
         let mut due = Vec::new();
         for (name, claim) in unconfirmed {
-            let noticed = *self.noticed.entry(name.clone()).or_insert(ctx.now.mono);
-            if confirms(ctx, name, noticed) {
+            let now = ctx.now.mono;
+            let times = self.unconfirmed.entry(name.clone()).or_insert(Unconfirmed { noticed: now, replicated: None });
+            if is_replicated(ctx, name) {
+                times.replicated.get_or_insert(now);
+            } else {
+                times.replicated = None;
+            }
+
+            if confirms(ctx, name, *times) {
                 due.push((name.clone(), claim.clone()));
             }
         }
@@ -62,14 +93,19 @@ pub(super) fn release(ctx: &mut Context, name: &VolumeName) {
     ctx.delete(Key::of(Kind::VolumeData, name));
 }
 
+/// Returns `true` if this node has written the claim of a volume, and another node has stored it.
+fn is_replicated(ctx: &Context, name: &VolumeName) -> bool {
+    let dot = ctx.intent.claim_of(name).map(|(version, _)| version.dot);
+    dot.is_some_and(|dot| dot.actor == ctx.intent.actor() && ctx.gossip.copies(dot.counter) > 0)
+}
+
 /// Returns `true` if this node must confirm the claim or release of a volume now.
-fn confirms(ctx: &Context, name: &VolumeName, noticed: Instant) -> bool {
+fn confirms(ctx: &Context, name: &VolumeName, times: Unconfirmed) -> bool {
     // A manager confirms its own claim, so that the confirmation cannot cross its release of the volume.
     if let Some((version, claim)) = ctx.intent.claim_of(name)
         && !matches!(version.proof, AuthorProof::Author(_))
     {
-        let is_replicated = version.dot.actor == ctx.intent.actor() && ctx.gossip.copies(version.dot.counter) > 0;
-        let is_due = is_replicated || ctx.membership.members().len() == 1 || ctx.now.mono.since(noticed) >= ALONE;
+        let is_due = ctx.membership.members().len() == 1 || times.is_due(ctx.now.mono);
         return is_due && claim.node == ctx.own && ctx.intent.signatory().is_some() && !ctx.is_removed();
     }
 
