@@ -1,5 +1,5 @@
-//! Promise 4: every rollout ends unless only blocked replicas are left, all nodes agree on its outcome, and it respects
-//! its parallelism.
+//! Promise 4: every rollout ends unless only blocked replicas are left, all nodes agree on its outcome, and it
+//! respects its parallelism.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
