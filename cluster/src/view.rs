@@ -352,6 +352,12 @@ impl Views {
         service.in_use(self.verdict(&service.id))
     }
 
+    /// Returns the specs that the tasks of a service may have. A rollback may not have reached all tasks of a failed
+    /// update yet.
+    pub fn may_run<'a>(&self, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> + use<'a> {
+        self.in_use(service).chain(service.failed_update().map(|failed| &failed.spec))
+    }
+
     /// Returns the specs from which any service may still start tasks.
     pub fn specs_in_use(&self) -> impl Iterator<Item = &ServiceSpec> {
         self.services.iter().flat_map(|service| self.in_use(service))

@@ -197,3 +197,15 @@ fn first_version_that_is_replaced_early_is_the_base_unless_it_has_failed() {
         assert_eq!(deploy_broken(&mut world, 2), expected);
     }
 }
+
+/// A restore must not start a second writer on a volume that a task of the failed update still mounts.
+#[test]
+fn failed_update_counts_among_the_specs_that_may_run() {
+    let mut world = created(1, |_| {});
+    world.run(MINUTE);
+    assert!(deploy_broken(&mut world, 2).is_back());
+
+    let service = world.only_service(0);
+    let releases: Vec<_> = world.views(0).may_run(&service).map(|spec| spec.task.env.clone()).collect();
+    assert_eq!(releases, [["1"], ["2"]]);
+}

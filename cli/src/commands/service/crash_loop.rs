@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bollard::models::{Service, Task, TaskState};
+use shoal_api::timestamp::parse_rfc3339;
 
 use super::progress::{Place, last_ended, place_of, state};
 
@@ -13,6 +14,8 @@ use super::progress::{Place, last_ended, place_of, state};
 const TIME_MAX: Duration = Duration::from_mins(2);
 /// Fewer exits are no loop, however far apart they are.
 const EXITS_MIN: usize = 3;
+/// An exit with code 0 after this time is no crash.
+const WORK_TIME_MIN: Duration = Duration::from_secs(30);
 
 /// The exits that one wait has seen in the replicas of a service.
 #[derive(Debug, Default)]
@@ -39,7 +42,7 @@ impl CrashLoop {
     ) -> Option<&'a Task> {
         for task in last_ended(service, tasks) {
             // An exit with code 0 counts too, because the default policy restarts such a task forever.
-            if state(task) == Some(TaskState::SHUTDOWN) {
+            if state(task) == Some(TaskState::SHUTDOWN) || has_done_its_work(task) {
                 continue;
             }
 
@@ -56,6 +59,13 @@ impl CrashLoop {
         }
         None
     }
+}
+
+/// Returns `true` for a worker that has exited with code 0 after a while, so that it is restarted with fresh memory.
+fn has_done_its_work(task: &Task) -> bool {
+    let [created_ms, ended_ms] = [&task.created_at, &task.updated_at].map(|time| parse_rfc3339(time.as_deref()?));
+    let lifetime_ms = created_ms.zip(ended_ms).map_or_default(|(created, ended)| ended.saturating_sub(created));
+    state(task) == Some(TaskState::COMPLETE) && Duration::from_millis(lifetime_ms) >= WORK_TIME_MIN
 }
 
 /// Returns the message for a service that the command no longer waits for.
@@ -102,6 +112,18 @@ mod tests {
         assert_eq!(ends_at(BACKOFF.map(|second| (second, 1, "failed"))), Some(123));
         assert_eq!(ends_at(BACKOFF.map(|second| (second, 1, "complete"))), Some(123));
         assert_eq!(ends_at(BACKOFF.map(|second| (600 + second, 1, "failed"))), Some(723), "after a slow pull");
+    }
+
+    #[test]
+    fn only_a_late_exit_with_code_0_is_no_crash() {
+        for (state, ended, expected) in [("complete", "45", true), ("complete", "02", false), ("failed", "45", false)] {
+            let task = json!({
+                "CreatedAt": "2030-01-01T00:00:00Z",
+                "UpdatedAt": format!("2030-01-01T00:00:{ended}Z"),
+                "Status": { "State": state },
+            });
+            assert_eq!(has_done_its_work(&serde_json::from_value(task).unwrap()), expected, "{state} {ended}");
+        }
     }
 
     #[test]

@@ -37,11 +37,10 @@ impl<'a> Ownership<'a> {
 
         let mut ownership = Self { views, scope, stacks, outside: Vec::new(), locked: Vec::new() };
         for service in views.services.iter() {
-            let specs = views.in_use(service);
             if ownership.has_object(&service.spec.labels) {
-                ownership.locked.extend(specs.filter(|spec| privileges::is_locked(spec)));
+                ownership.locked.extend(views.in_use(service).filter(|spec| privileges::is_locked(spec)));
             } else {
-                ownership.outside.extend(specs);
+                ownership.outside.extend(views.may_run(service));
             }
         }
         ownership

@@ -480,7 +480,7 @@ fn data_left_out(spec: &ServiceSpec) -> String {
 pub(super) fn second_writer(state: &State, views: &Views, spec: &ServiceSpec) -> Option<String> {
     views.services.iter().find_map(|service| {
         let other = &service.spec.name;
-        let storage = views.in_use(service).find_map(|running| running.storage_shared_with(spec))?;
+        let storage = views.may_run(service).find_map(|running| running.storage_shared_with(spec))?;
 
         let was_shared = state.specs().any(|saved| saved.name == *other && saved.storage_shared_with(spec).is_some());
         (!was_shared).then(|| format!("service {other} now writes to {storage}, and two writers could corrupt it"))
