@@ -8,7 +8,7 @@
 //! partitions therefore need no exceptions. The evidence comes from the [containers](super::trials), and not from
 //! reports or from the core's rollout code.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::crdt::{Dot, Version};
 use shoal_cluster::id::RolloutId;
@@ -44,6 +44,8 @@ enum Violation {
 pub(crate) struct Writes {
     services: BTreeMap<ServiceId, ServiceWrites>,
     verdicts: BTreeMap<(ServiceId, RolloutId), Vec<VerdictWrite>>,
+    /// The revisions that have worked by some verdict.
+    worked: BTreeSet<(ServiceId, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -130,6 +132,9 @@ fn verdict_written(world: &mut World, node: usize, entry: &Entry, ruling: &Rulin
         let known: Vec<_> = known.filter(|earlier| core.intent().is_accepted(&entry.key, &earlier.version)).collect();
         let result = judge_verdict(world, core, &service, write.outcome, &known);
         report(world, node, &service, result);
+        if write.outcome.has_worked {
+            world.watch.writes.worked.insert((service.id, service.revision));
+        }
     }
 
     world.watch.writes.verdicts.entry((ruling.service, ruling.rollout)).or_default().push(write);
@@ -171,7 +176,11 @@ fn judge_verdict(
         all_replicas_are_through(service, config(service, verdict), &trials)?;
     }
 
-    if has_worked && !had_worked && verdict != Verdict::RollbackCompleted {
+    // An update that is resumed after a late failure is a new rollout, whose first verdict repeats the earlier proof.
+    let repeats_proof = verdict == Verdict::Progressing
+        && known.is_empty()
+        && world.watch.writes.worked.contains(&(service.id, service.revision));
+    if has_worked && !had_worked && !repeats_proof && verdict != Verdict::RollbackCompleted {
         Assertion::OutcomesWorked.reach();
         if !trials.values().any(|trial| *trial == Trial::Passed) {
             return Err(Violation::NoProof);
