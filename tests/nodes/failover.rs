@@ -78,7 +78,7 @@ fn failover_delay_follows_the_heartbeat(hosts: &mut Hosts) -> Result<()> {
 fn update_is_not_completed_while_tasks_without_room_are_outdated(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let status = "shoal service inspect --format '{{.UpdateStatus.State}}: {{.UpdateStatus.Message}}' wide";
-    let updating = "updating: update in progress: some tasks still run an earlier version";
+    let updating = "updating: update in progress: 1 of 3 tasks updated, 2 waiting for a suitable node";
     let options = "--replicas 3 --replicas-max-per-node 1 --update-order start-first --env NODE={{.Node.Hostname}}";
     first.ok(&format!("service create --name wide {options} {IDLE}"))?;
     first.ok("node update --label-add room=yes node1")?;
@@ -93,8 +93,7 @@ fn update_is_not_completed_while_tasks_without_room_are_outdated(hosts: &mut Hos
         first.ok(&format!("node update --label-add room=yes {node}"))?;
     }
     wait_for_output(first, "shoal service ps --no-trunc wide", &["unhealthy"])?;
-    let printed = shell(first, status)?;
-    ensure!(printed.contains(updating), "{printed}");
+    wait_for_output(first, status, &["paused: update paused"])?;
     first.ok("service rm wide").map(drop)
 }
 

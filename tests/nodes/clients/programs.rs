@@ -186,7 +186,7 @@ pub(crate) fn traefik_task_loses_no_request(cluster: &mut Hosts) -> Result<()> {
     let wait_for_stopping = |count: usize| {
         until(&format!("{count} tasks are stopping"), || {
             let tasks = first.get("/tasks")?.to_string();
-            ensure!(tasks.matches("\"stopping\"").count() == count, "{tasks}");
+            ensure!(tasks.matches(r#""Message":"stopping"#).count() == count, "{tasks}");
             Ok(())
         })
     };

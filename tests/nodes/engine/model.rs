@@ -50,7 +50,7 @@ const ALLOWED_DIFFERENCES: &[(&str, &str)] = &[
         "only the standalone container is on the default bridge",
     ),
     (
-        "ID Version CreatedAt UpdatedAt Spec ServiceID Slot NodeID Node Status DesiredState NetworksAttachments",
+        "ID Version CreatedAt UpdatedAt Labels Spec ServiceID Slot NodeID Node Status DesiredState NetworksAttachments",
         "`docker inspect TASK` also returns the fields of the task",
     ),
 ];
