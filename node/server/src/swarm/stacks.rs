@@ -185,7 +185,7 @@ fn service_step(views: &Views, undo: &Undo, name: &Name) -> Result<RollbackStep,
         Reversal::Remove => (RollbackAction::Remove, Vec::new()),
         Reversal::Create(_) => (RollbackAction::Create, Vec::new()),
         Reversal::Update(spec) => {
-            let changes = current.map(|current| changes::between(&current, &spec, &views.encrypted, true));
+            let changes = current.map(|current| changes::between(current, &spec, &views.encrypted, true));
             (RollbackAction::Update, changes.unwrap_or_default())
         }
         Reversal::SkipJob => (RollbackAction::Leave, vec!["jobs do not run again".to_owned()]),
