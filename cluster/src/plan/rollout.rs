@@ -52,7 +52,7 @@ pub enum Stage {
     /// the update settings.
     Settled,
     /// Slots are moving to the target, in an update or in a rollback.
-    Forward(RolloutDirection),
+    Moving(RolloutDirection),
     /// The rollout is paused because too many slots have failed.
     Frozen,
 }
@@ -97,7 +97,7 @@ impl<'a> Goal<'a> {
         let id = service.rollout_id();
         let direction = if verdict.is_back() { id.rollback() } else { id.forward() };
         let stage = if verdict.is_open() {
-            Stage::Forward(direction)
+            Stage::Moving(direction)
         } else if verdict.is_paused() {
             Stage::Frozen
         } else {
@@ -112,7 +112,7 @@ impl<'a> Goal<'a> {
     /// Returns the direction of the rollout, or `None` if no slots are being updated.
     pub fn direction(&self) -> Option<RolloutDirection> {
         match self.stage {
-            Stage::Forward(direction) => Some(direction),
+            Stage::Moving(direction) => Some(direction),
             Stage::Settled | Stage::Frozen => None,
         }
     }
@@ -161,8 +161,8 @@ fn paced_watermark(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) ->
     }
 
     let ignored = match goal.stage {
-        Stage::Forward(_) if service.failed_update().is_some() => mutation::on(Mutation::RollbackParallelismIgnored),
-        Stage::Forward(_) => mutation::on(Mutation::ParallelismIgnored),
+        Stage::Moving(_) if service.failed_update().is_some() => mutation::on(Mutation::RollbackParallelismIgnored),
+        Stage::Moving(_) => mutation::on(Mutation::ParallelismIgnored),
         Stage::Settled | Stage::Frozen => false,
     };
     let Some(last) = (goal.config.parallelism as usize).checked_sub(1).filter(|_| !ignored) else {

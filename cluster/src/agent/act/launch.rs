@@ -103,7 +103,7 @@ pub(crate) fn prepare<'a>(parts: &mut Parts, turn: &Turn<'a>, candidate: Candida
         return;
     }
 
-    let trial = goals.trial(service, aim.revision);
+    let trial = goals.trial(service, slot.1, aim.revision);
     let pinned = cluster.plan.holds_slots(service);
     let launch =
         Launch { aim: Aim { task: &task, ..aim }, trial, resources: Supplies::new(), pinned, is_preparation: true };

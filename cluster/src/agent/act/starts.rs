@@ -72,7 +72,7 @@ pub(crate) fn start_missing(parts: &mut Parts, turn: &Turn<'_>, outbox: &mut Out
             || (parts.rivals.takeover.is_resident(slot) && keeps_room(cluster, &parts.tasks, slot));
         if has_room {
             claim_volumes(cluster, service, slot.1, aim.task, outbox);
-            let trial = goals.trial(service, aim.revision);
+            let trial = goals.trial(service, slot.1, aim.revision);
             let pinned = cluster.plan.holds_slots(service);
             let launch = Launch { aim: Aim { task: &task, ..aim }, trial, resources, pinned, is_preparation: false };
             if start_task(parts, turn, block, service, slot.1, launch, outbox) {

@@ -64,7 +64,7 @@ impl EarlyExits {
 
             restarts.follow(slot, service, revision);
             restarts.learn(at, cluster, slot, service, aim);
-            task.trial = goals.trial(service, revision);
+            task.trial = goals.trial(service, slot.1, revision);
             task.signs = server_signs(at, turn, tasks, &task);
             if task.report.state == TaskState::Complete && task.is_server(at.mono) {
                 task.mark_stopped_server();

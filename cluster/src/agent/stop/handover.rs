@@ -84,7 +84,7 @@ pub(crate) fn is_succeeded<'a>(turn: &Turn<'a>, node: &NodeId, task: &Task, serv
 
     // The slot can return to this task if a start-first update fails on the other node.
     let goal = goals.of(service);
-    let is_fallback = matches!(goal.stage, Stage::Forward(_))
+    let is_fallback = matches!(goal.stage, Stage::Moving(_))
         && service.failed_update().is_none()
         && goal.config.order == UpdateOrder::StartFirst
         && task.report.revision != goal.target.revision

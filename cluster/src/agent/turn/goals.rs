@@ -70,15 +70,15 @@ impl<'a> Goals<'a> {
     pub(crate) fn aim(&self, service: &'a Service, slot: u32, before: Option<u64>) -> Aim<'a> {
         let goal = self.of(service);
         match (goal.stage, goal.base) {
-            (Stage::Forward(_), Some(base)) if self.fallen_back.contains(&service.id) => base,
-            (Stage::Forward(_), Some(base)) if self.ends_canary(service, slot, before) => base,
-            (Stage::Forward(_) | Stage::Frozen, Some(base)) if before != Some(goal.target.revision) => {
+            (Stage::Moving(_), Some(base)) if self.fallen_back.contains(&service.id) => base,
+            (Stage::Moving(_), Some(base)) if self.ends_canary(service, slot, before) => base,
+            (Stage::Moving(_) | Stage::Frozen, Some(base)) if before != Some(goal.target.revision) => {
                 let is_updated = (before.is_none() && self.cluster.intent.has_left_base(service, slot))
                     || self.reaches(service, slot)
                     || self.is_stranded(service, slot, base);
                 if is_updated { goal.target } else { base }
             }
-            (Stage::Settled | Stage::Forward(_) | Stage::Frozen, _) => goal.target,
+            (Stage::Settled | Stage::Moving(_) | Stage::Frozen, _) => goal.target,
         }
     }
 
@@ -125,15 +125,21 @@ impl<'a> Goals<'a> {
     /// node must not take a slot from the target back to the base.
     pub(crate) fn succeeds(&self, service: &'a Service, other: u64, own: u64) -> bool {
         let goal = self.of(service);
-        let moves = matches!(goal.stage, Stage::Forward(_));
+        let moves = matches!(goal.stage, Stage::Moving(_));
         let back = own == goal.target.revision && moves;
         other == own || other == goal.target.revision || (goal.base.is_some_and(|base| base.revision == other) && !back)
     }
 
-    /// Returns the rollout in which a task of this revision is monitored, if any.
-    pub(crate) fn trial(&self, service: &'a Service, revision: u64) -> Option<Trial> {
+    /// Returns the rollout in which a slot's task of this revision is monitored, if any.
+    pub(crate) fn trial(&self, service: &'a Service, slot: u32, revision: u64) -> Option<Trial> {
         let goal = self.of(service);
         let direction = goal.direction().filter(|_| revision == goal.target.revision)?;
+
+        // A rollout can wait for a late slot for weeks. A crash in the other slots then has nothing to do with it.
+        let intent = self.cluster.intent;
+        if intent.outcome(service).has_worked && intent.has_left_base(service, slot) {
+            return None;
+        }
         Some(Trial { direction, monitor: Duration::from_millis(goal.config.monitor_ms) })
     }
 

@@ -80,12 +80,8 @@ pub(crate) fn watch_moved(turn: &Turn<'_>, tasks: &mut Tasks, outbox: &mut Outbo
     for task in tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
         task.trial = None;
         let Some(service) = cluster.intent.service(&task.report.service) else { continue };
-        let trial = goals.trial(service, task.report.revision);
-        // A rollout can wait for a late slot for weeks. A crash in the other slots then has nothing to do with it.
-        let is_through = trial.is_some()
-            && cluster.intent.outcome(service).has_worked
-            && cluster.intent.has_left_base(service, task.report.slot);
-        task.trial = trial.filter(|trial| task.report.proven != Some(trial.direction) && !is_through);
+        let trial = goals.trial(service, task.report.slot, task.report.revision);
+        task.trial = trial.filter(|trial| task.report.proven != Some(trial.direction));
 
         // After the rollout has ended, a task can still prove the revision, but its exit no longer counts.
         let goal = goals.of(service);
