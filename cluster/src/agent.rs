@@ -138,7 +138,7 @@ impl Agent {
         self.parts.addresses.avoided_blocks = blocks;
     }
 
-    /// Records the current services, to distinguish them from those that operators write on this side later.
+    /// Records the current services, to distinguish them from services that operators write on this side later.
     pub(crate) fn inherit(&mut self, intent: &Intent) {
         self.parts.rivals.takeover.inherit(intent);
     }

@@ -71,7 +71,7 @@ fn imports_never_point_upwards() {
 
 #[test]
 fn imports_form_no_cycle() {
-    // Only the files of a cycle, and those that import them, are never free of imports.
+    // The files that remain are part of a cycle, or import a file in a cycle.
     let mut left = imports();
     while let Some(free) = left.iter().find(|(_, targets)| targets.is_empty()).map(|(file, _)| file.clone()) {
         left.remove(&free);

@@ -9,7 +9,7 @@ use super::updates::Updates;
 use crate::id::NodeId;
 use crate::reports::waits::Waits;
 
-/// The parts with state. A part changes only its own fields and those that it gets as arguments.
+/// The parts with state. A part changes only its own fields and its arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct Parts {
     pub(crate) tasks: Tasks,

@@ -121,7 +121,7 @@ fn service_written(world: &mut World, node: usize, entry: &Entry, service: &Serv
 fn verdict_written(world: &mut World, node: usize, entry: &Entry, ruling: &Ruling) {
     let write = VerdictWrite { version: entry.version.clone(), outcome: ruling.outcome() };
 
-    // The author's state is that of the write only if no command has followed in the same turn.
+    // The author still has the service that it judged, unless a command has changed it in the same turn.
     if let Some(core) = world.nodes[node].core()
         && let Some(service) = core.intent().service(&ruling.service).cloned()
         && ruling.basis.is_some_and(|basis| basis.version == service.version)

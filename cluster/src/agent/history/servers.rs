@@ -46,7 +46,7 @@ pub(crate) fn watch_servers(turn: &Turn<'_>, tasks: &mut Tasks) {
     }
 }
 
-/// Returns the signs of a task, including those that it already has.
+/// Returns the signs of a task, including the signs that were recorded earlier.
 pub(crate) fn server_signs(now: Now, turn: &Turn<'_>, tasks: &Tasks, task: &Task) -> ServerSigns {
     let Turn { cluster, ref goals, .. } = *turn;
     let Some(service) = cluster.intent.service(&task.report.service) else { return task.signs };

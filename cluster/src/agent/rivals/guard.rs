@@ -40,7 +40,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Guard {
     without_majority: Grace,
     outnumbered: Grace,
-    /// Whether the grace has run out for tasks that need a majority, and for those that need to have no rival.
+    /// Whether the grace has run out for tasks that need a majority, and for tasks that must have no rival.
     is_fence_due: bool,
     is_share_due: bool,
     /// Whether the agent has found that no task here is at risk of running twice.

@@ -54,7 +54,7 @@ pub(crate) fn hands_over(turn: &Turn<'_>, tasks: &Tasks) -> bool {
 /// Returns `true` if another node runs a task in the same unassigned slot, and that task is the one to keep.
 ///
 /// A slot has two tasks if it loses its assignment during a handover or a partition. All nodes rank the tasks
-/// alike. Tasks on eligible nodes come first. Then come those of the target, and then the node id decides.
+/// in the same way: first by whether the node is eligible, then by whether the task runs the target, then by node id.
 pub(crate) fn is_duplicate(turn: &Turn<'_>, task: &Task, target: u64) -> bool {
     let cluster = turn.cluster;
     let slot = task.slot();

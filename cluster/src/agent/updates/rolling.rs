@@ -73,8 +73,8 @@ pub(crate) fn record_progress(cluster: StateRef<'_>, tasks: &mut Tasks, outbox: 
     }
 }
 
-/// Updates which tasks are monitored, and reports those that have run long enough. A stable task lets the next
-/// slot proceed, and a proven task counts towards the rollout's verdict.
+/// Updates which tasks are monitored, and reports the tasks that have run long enough. A stable task lets the
+/// next slot proceed, and a proven task counts towards the rollout's verdict.
 pub(crate) fn watch_moved(turn: &Turn<'_>, tasks: &mut Tasks, outbox: &mut Outbox) {
     let Turn { now, cluster, ref goals, .. } = *turn;
     for task in tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {

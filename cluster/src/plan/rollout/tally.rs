@@ -33,7 +33,7 @@ pub enum Step {
 pub struct Tally {
     pub steps: BTreeMap<u32, Step>,
     pub failures: Failures,
-    /// Whether the slots do not tell the whole story, so that the rollout must not end.
+    /// Whether information is missing, so that the rollout must not end.
     pub is_in_doubt: bool,
 }
 
