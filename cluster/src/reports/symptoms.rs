@@ -67,6 +67,14 @@ pub enum Symptom {
     MemoryPressure,
     /// The same for processor time.
     CpuPressure,
+    /// Nearly all requests for a route of the service fail. It accompanies [`Self::RouteErrors`].
+    RouteDown(ServiceId),
+    /// This route of the service, or else one of its tasks, has failed, and too few requests have succeeded since.
+    /// The description is the time of the last failure, in milliseconds since the Unix epoch.
+    RouteInDoubt(ServiceId, Option<String>),
+    /// This manager judges the routes, so a route without a symptom works. This is no failure. It comes after the
+    /// symptoms of routes, so that the limit on symptoms drops it first.
+    RoutesJudged,
 }
 
 impl Reports {
