@@ -6,9 +6,6 @@ const root = document.documentElement;
 const SILENCE_MAX_MS = 12000;
 const RETRY_MS = 1000;
 const TYPING_PAUSE_MS = 250;
-const LOG_LINES_MAX = 3000;
-// A click on the time of a log line shows the unfiltered log until this long after it.
-const LOG_AFTER_MS = 5000;
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 const DATE = { month: "short", day: "numeric" };
 const TIME_FORMATS = {
@@ -40,8 +37,9 @@ function showLocalTimes(parent) {
     const date = new Date(time.dateTime);
     if (!isNaN(date)) time.textContent = TIME_FORMATS[time.dataset.format].format(date);
   }
-  const zone = parent.querySelector("[data-zone]");
-  if (zone) zone.textContent = `Times are in ${TIME_FORMATS.hour.resolvedOptions().timeZone}`;
+  for (const zone of parent.querySelectorAll("[data-zone]")) {
+    zone.textContent = `Times are in ${TIME_FORMATS.hour.resolvedOptions().timeZone}`;
+  }
 }
 
 function parse(html) {
@@ -86,8 +84,11 @@ function showLines(html) {
   const log = document.getElementById("log");
   if (!log) return;
   const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
+  const batch = parse(html);
+  const earlier = batch.querySelector(".earlier");
+  const chosen = batch.querySelector(".chosen");
 
-  for (const line of [...parse(html).children]) {
+  for (const line of batch.querySelectorAll(".line")) {
     // The services of a stack send their lines independently.
     let previous = log.lastElementChild;
     while (previous?.dataset.time > line.dataset.time) previous = previous.previousElementSibling;
@@ -95,9 +96,16 @@ function showLines(html) {
     else log.prepend(line);
   }
 
-  for (let extra = log.childElementCount - LOG_LINES_MAX; extra > 0; extra--) log.firstChild.remove();
+  if (earlier) {
+    // The link leads to all lines before those that the server tells the page to keep.
+    const first = [...log.querySelectorAll(".line:not(.remark)")].at(-earlier.dataset.kept);
+    while (first?.previousSibling) first.previousSibling.remove();
+    log.prepend(earlier);
+  }
+
   log.classList.add("ready");
-  if (isAtEnd) log.scrollTop = log.scrollHeight;
+  if (chosen) chosen.scrollIntoView({ block: "center" });
+  else if (isAtEnd) log.scrollTop = log.scrollHeight;
 }
 
 function setConnected(isConnected) {
@@ -212,12 +220,10 @@ function followPointer({ target, clientX }) {
   else hideTooltip();
 }
 
-function openLogs(of, until) {
-  if (of) location.href = "/logs?" + new URLSearchParams({ of, until: until.toISOString() });
-}
-
 function openLogsOfChart(plot) {
-  openLogs(plot.closest("[data-logs]")?.dataset.logs, startOfStep(plot, pointedStep + 1));
+  const of = plot.closest("[data-logs]")?.dataset.logs;
+  const until = startOfStep(plot, pointedStep + 1).toISOString();
+  if (of) location.href = "/logs?" + new URLSearchParams({ of, until });
 }
 
 function copy(button) {
@@ -256,9 +262,6 @@ document.addEventListener("focusin", ({ target }) => {
 document.addEventListener("click", ({ target }) => {
   // On a touch screen, a tap only shows the tooltip.
   if (target.matches(".plot") && !matchMedia("(pointer: coarse)").matches) openLogsOfChart(target);
-  if (target.matches(".full .line time")) {
-    openLogs(new URLSearchParams(location.search).get("of"), new Date(Date.parse(target.dateTime) + LOG_AFTER_MS));
-  }
   if (target.matches("[data-menu]")) target.ariaExpanded = target.ariaExpanded !== "true";
   if (target.matches("[data-copy]")) copy(target);
   if (target.matches("[data-theme-switch]")) switchTheme();
