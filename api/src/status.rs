@@ -40,9 +40,9 @@ pub struct Status {
     pub members: Vec<MemberStatus>,
     /// Number of services.
     pub services: u64,
-    /// Number of desired tasks.
+    /// Number of slots that should have a working task now. Slots that have done their work do not count.
     pub tasks_wanted: u64,
-    /// Number of desired tasks that are running.
+    /// Number of those slots that have a working task.
     pub tasks_running: u64,
     /// The names of the running services that have no health check, published port or route, so that nothing shows
     /// whether they work.

@@ -80,8 +80,9 @@ pub struct Service {
     /// Whether there is an earlier version to roll back to.
     pub has_history: bool,
     pub replicas: u32,
-    /// The number of tasks that should be running now.
+    /// The number of slots that should have a working task now.
     pub wanted: u64,
+    /// The number of those slots that have one.
     pub running: u64,
     /// The number of completed tasks of a job, or the number of slots of a service that have done their work.
     pub completed: u64,
@@ -105,6 +106,8 @@ pub struct Rollout {
     pub verdict: Verdict,
     /// Whether a canary holds back the rollout.
     pub has_canary: bool,
+    /// Whether the canary has started, and only an operator promotes it.
+    pub needs_promotion: bool,
     pub message: String,
     pub updated: u32,
     pub total: u32,
@@ -121,7 +124,7 @@ pub struct Task {
     pub state: State,
     /// Whether the task runs another version than the service should.
     pub is_outdated: bool,
-    /// Whether the task runs, but fails its clients.
+    /// Whether the task runs, but fails its clients, is overdue or is in a crash loop.
     pub is_failing: bool,
     pub since_ms: Option<u64>,
     /// The task's error, the way in which it fails its clients, or the reason why the slot waits.
@@ -251,6 +254,7 @@ impl Snapshot {
     pub(crate) fn task_name(&self, service: &Service, task: &Task) -> String {
         match task.node.filter(|_| service.is_global) {
             Some(node) => format!("{}.{}", service.name, self.nodes[node].name),
+            None if service.is_global => service.name.clone(),
             None => format!("{}.{}", service.name, task.slot),
         }
     }
@@ -282,16 +286,9 @@ impl Node {
 }
 
 impl Service {
-    /// Returns the number of slots of a service that have not completed.
-    pub(crate) fn open_slots(&self) -> u64 {
-        self.wanted.saturating_sub(self.completed)
-    }
-
-    /// Returns the number of open slots in which no task runs. A task that is about to be replaced still counts.
+    /// Returns the number of slots that should have a working task, but have none.
     pub(crate) fn missing_tasks(&self) -> u64 {
-        let running = self.tasks.iter().filter(|task| task.state == State::Running);
-        let slots: BTreeSet<u32> = running.map(|task| task.slot).collect();
-        self.open_slots().saturating_sub(slots.len() as u64)
+        self.wanted - self.running
     }
 
     /// Returns `true` if a problem concerns the service or one of its host names.
@@ -302,6 +299,10 @@ impl Service {
             SubjectKind::Host => self.routes.iter().any(|route| route.split('/').next() == Some(subject)),
             _ => false,
         }
+    }
+
+    pub(crate) fn has_pending_tasks(&self) -> bool {
+        self.tasks.iter().any(|task| task.state == State::Pending)
     }
 
     pub(crate) fn has_canary(&self) -> bool {

@@ -60,7 +60,7 @@ pub(crate) fn service(name: &str, states: &[State]) -> Service {
         updated_ms: 0,
         has_history: false,
         replicas: states.len() as u32,
-        wanted: states.len() as u64,
+        wanted: states.iter().filter(|state| **state != State::Complete).count() as u64,
         running: states.iter().filter(|state| **state == State::Running).count() as u64,
         completed: states.iter().filter(|state| **state == State::Complete).count() as u64,
         reserved: Reserved::default(),

@@ -132,6 +132,7 @@ const OPERATIONS_LAYERS: &[&str] = &[
     "cluster",
     "monitoring",
     "describe",
+    "status",
     "canary",
     "events",
     "drain",

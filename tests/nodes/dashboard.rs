@@ -9,6 +9,7 @@ mod charts;
 mod demo;
 mod history;
 mod logs;
+mod status;
 mod views;
 
 use anyhow::Result;
@@ -25,6 +26,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::empty_cluster_suggests_commands,
     views::missing_certificate_is_explained,
     history::problem_and_its_alerts_survive_a_restart,
+    status::all_readers_agree,
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,
     logs::filters_and_download_select_the_same_lines,

@@ -69,9 +69,9 @@ impl Badge {
             Some(Verdict::Progressing) => Self::new("info", "Updating"),
             Some(Verdict::RolledBack) => Self::new("info", "Rolling back"),
             Some(_) => Self::new("warn", "Update paused"),
-            None if service.wanted == 0 => Self::new("idle", "Stopped"),
-            None if service.open_slots() == 0 => Self::new("idle", "Completed"),
-            None if service.missing_tasks() > 0 => Self::of_missing_tasks(service),
+            None if service.wanted == 0 && service.completed > 0 => Self::new("idle", "Completed"),
+            None if service.wanted == 0 && !service.has_pending_tasks() => Self::new("idle", "Stopped"),
+            None if service.missing_tasks() > 0 || service.wanted == 0 => Self::of_missing_tasks(service),
             None if service.has_health_check => Self::new("ok", "Healthy"),
             None if service.is_checked => Self::new("ok", "Running"),
             None => Self::new("idle", "Running, not checked"),
@@ -82,7 +82,7 @@ impl Badge {
     fn of_missing_tasks(service: &Service) -> Self {
         let is_failing = service.problem.is_some_and(ProblemKind::is_critical);
         match service.current_tasks().map(|task| task.state).min() {
-            _ if is_failing && service.missing_tasks() == service.open_slots() => Self::new("bad", "Down"),
+            _ if is_failing && service.running == 0 => Self::new("bad", "Down"),
             _ if is_failing => Self::new("bad", "Degraded"),
             Some(State::GivenUp) => Self::new("idle", "Given up"),
             Some(State::Restarting) => Self::new("info", "Waiting to restart"),
@@ -92,7 +92,9 @@ impl Badge {
     }
 
     fn of_job(job: &Service) -> Self {
+        let is_waiting = job.has_pending_tasks() && job.current_tasks().all(|task| task.state == State::Pending);
         match &job.schedule {
+            _ if is_waiting => Self::new("warn", "Pending"),
             Some(schedule) => {
                 schedule.runs.first().map_or(Self::new("idle", "Scheduled"), |run| Self::of_run(run.state))
             }
@@ -117,9 +119,9 @@ impl Badge {
             State::Restarting => Self::new("bad", "Restarting"),
             State::Pending => Self::new("warn", "Pending"),
             State::Preparing => Self::new("info", "Preparing"),
+            State::Starting | State::Running if task.is_failing => Self::new("bad", "Failing"),
             State::Starting => Self::new("info", "Starting"),
             State::Stopping => Self::new("idle", "Stopping"),
-            State::Running if task.is_failing => Self::new("bad", "Failing"),
             // A task with a health check only counts as running once the check has passed.
             State::Running if service.has_health_check && !task.is_outdated => Self::new("ok", "Healthy"),
             State::Running => Self::new("ok", "Running"),

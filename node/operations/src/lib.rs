@@ -14,5 +14,6 @@ pub mod events;
 pub mod membership;
 pub mod monitoring;
 pub mod problems;
+pub mod status;
 pub mod symptoms;
 pub mod volumes;

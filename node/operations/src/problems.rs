@@ -7,6 +7,7 @@ mod causes;
 mod certificates;
 mod clients;
 mod conflicts;
+mod culprits;
 mod effects;
 mod endpoints;
 mod jobs;
@@ -34,8 +35,8 @@ use shoal_cluster::{NodeId, TaskId, Views};
 
 use crate::cluster::ClusterAccess;
 use crate::describe::advice::{Change, in_stack, quoted};
-use crate::describe::pending::PendingReasons;
 use crate::describe::receivers;
+use crate::status::{self, ServiceStatus};
 
 pub use clients::failure_of_task;
 
@@ -97,12 +98,12 @@ pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     problems.extend(backups::all(views, now_ms));
     problems.extend(failing_receivers(views));
 
-    let mut reasons = PendingReasons::new(views);
-    for service in views.services.iter() {
+    for status in status::all(views, now_ms) {
+        let service = status.service;
         let mut found = if service.spec.mode.is_job() {
-            jobs::of(views, &mut reasons, service, now_ms)
+            jobs::of(&status)
         } else {
-            let mut found = services::of(views, &mut reasons, service, now_ms);
+            let mut found = services::of(&status);
             found.extend(endpoints::of(views, service, now_ms));
             found.extend(rollouts::of(views, service, now_ms));
             found
@@ -167,7 +168,7 @@ pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str)
 pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
     let Some(service) = views.services.named(&problem.subject) else { return false };
     match problem.kind {
-        ProblemKind::ServiceDegraded => services::running_slots(views, service, now_ms()).is_empty(),
+        ProblemKind::ServiceDegraded => ServiceStatus::of(views, service, now_ms()).working() == 0,
         ProblemKind::RouteFailing => {
             reporters(views, Symptom::RouteErrors(service.id)).any(|(node, _)| views.terminates_tls(node))
         }
@@ -177,7 +178,7 @@ pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
 }
 
 fn has_running_task(views: &Views, name: &str) -> bool {
-    views.services.named(name).is_some_and(|service| !services::running_slots(views, service, now_ms()).is_empty())
+    views.services.named(name).is_some_and(|service| ServiceStatus::of(views, service, now_ms()).working() > 0)
 }
 
 fn is_down(views: &Views, node: &str) -> bool {

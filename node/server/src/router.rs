@@ -35,7 +35,7 @@ use crate::images::{self, distribution};
 use crate::monitoring::{alerts, audit, canary, dashboard, firewall, metrics, problems, requests, resources};
 use crate::networks;
 use crate::shoal::{
-    backups, ca, certificates, doctor, failover, grants, node_backup, plan, port_forward, status, tokens, validate,
+    backups, ca, certificates, doctor, failover, grants, node_backup, plan, port_forward, status, tokens, validate, why,
 };
 use crate::state::ApiState;
 use crate::swarm::{
@@ -226,7 +226,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/services/{id}/promote", post(canary::promote))
         .route("/shoal/services/{id}/port-forward", post(port_forward::connect))
         .route("/shoal/validate", post(validate::service))
-        .route("/shoal/why", get(plan::why))
+        .route("/shoal/why", get(why::why))
         .route("/shoal/problems", get(problems::list))
         .route("/shoal/resources", get(resources::list))
         .route("/shoal/containers", get(resources::containers))

@@ -15,3 +15,4 @@ pub(crate) mod state;
 pub mod status;
 pub mod tokens;
 pub(crate) mod validate;
+pub(crate) mod why;

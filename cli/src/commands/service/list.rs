@@ -61,7 +61,14 @@ pub(in crate::commands) async fn services(
     let mut services = client.services_with_status(&filters).await?;
     services.sort_by_key(name);
 
-    let rows: Vec<_> = services.iter().map(service_row).collect();
+    let mut rows: Vec<_> = services.iter().map(service_row).collect();
+    for (row, service) in rows.iter_mut().zip(&services) {
+        let completed = service.service_status.as_ref().and_then(|status| status.completed_tasks).unwrap_or(0);
+        // Scripts use `--format`, and get the same counts as from Docker.
+        if args.is_plain() && completed > 0 && service.job_status.is_none() {
+            row[3] = format!("{} ({completed} completed)", row[3]);
+        }
+    }
     let columns = [
         ("ID", "ID"),
         ("NAME", "Name"),

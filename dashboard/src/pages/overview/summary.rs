@@ -73,7 +73,7 @@ fn services_tile(services: &[&Service]) -> Tile {
 }
 
 fn tasks_tile(services: &[&Service]) -> Tile {
-    let total: u64 = services.iter().map(|service| service.open_slots()).sum();
+    let total: u64 = services.iter().map(|service| service.wanted).sum();
     let missing: u64 = services.iter().map(|service| service.missing_tasks()).sum();
     let incomplete = services.iter().filter(|service| service.missing_tasks() > 0);
 

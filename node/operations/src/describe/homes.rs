@@ -41,10 +41,10 @@ pub fn is_brief(views: &Views, service: &Service, wait: &PathWait, now_ms: u64) 
 }
 
 /// Explains a slot's wait, and names the step that ends it.
-pub(super) fn describe(views: &Views, service: &Service, slot: u32) -> String {
+pub(crate) fn describe(views: &Views, service: &Service, slot: u32, wait: Option<&PathWait>) -> String {
     // The slot's node can be a moment ahead of this node, or behind it.
-    let Some(wait) = wait(views, service, slot) else {
-        return "waits until a node is chosen for its host paths".to_owned();
+    let Some(wait) = wait else {
+        return super::waits::on_node(service, Wait::Home).to_owned();
     };
 
     let path = escape::line(&wait.path);

@@ -10,36 +10,7 @@ use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 use shoal_cluster::intent::model::service::{Mode, Service, ServiceSpec};
 use shoal_cluster::intent::model::update::{Authority, Verdict};
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
-
-use super::tasks::numbers;
-
-/// Returns a service's `UpdateStatus`.
-///
-/// As in Swarm, a finished rollout is hidden once the service is written again. Otherwise a client that waits for the
-/// new write would mistake the old result for its own. A paused rollout keeps its message, and shows its state again
-/// when the only slots that are not running have failed.
-pub fn update_status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
-    let status = status(views, service)?;
-    let view = views.rollouts.get(&service.id)?;
-    if !view.written_since || view.verdict.is_open() {
-        return Some(status);
-    }
-    let shown = is_held_up(views, service);
-    view.verdict.is_paused().then(|| ServiceUpdateStatus { state: status.state.filter(|_| shown), ..status })
-}
-
-/// Returns `true` if some slots have no running task and all of those slots have a failed task.
-fn is_held_up(views: &Views, service: &Service) -> bool {
-    let tasks = || views.tasks_of(&service.id).iter();
-    let runs = |task: &&TaskView| task.reachable && task.desired && task.report.state == TaskState::Running;
-    let running: BTreeSet<u32> = tasks().filter(runs).map(|task| task.report.slot).collect();
-    let failed = tasks().filter(|task| task.report.state == TaskState::Failed);
-    let failed: BTreeSet<u32> = failed.map(|task| task.report.slot).collect();
-    let mut idle = numbers(views, service).into_iter().filter(|slot| !running.contains(slot)).peekable();
-    idle.peek().is_some() && idle.all(|slot| failed.contains(&slot))
-}
 
 /// Returns a warning if an earlier update or rollback of the service is still paused.
 pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
@@ -52,15 +23,20 @@ pub fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
     ))
 }
 
-/// Returns a warning if `service rollback` is about to return to a version that has never worked.
+/// Returns a warning if `service rollback` is about to return to a version that has never worked, or that the
+/// last rollback has undone.
 pub fn unproven_target_warning(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let service = views.service(id)?;
     let target = views.rollback_target(service, to)?;
+    let name = &service.spec.name;
     if service.has_worked(target.revision, views.outcome(id)) {
-        return None;
+        let follows_rollback = service.rollout.is_some_and(|rollout| rollout.backward) && !views.verdict(id).is_back();
+        return (to.is_none() && follows_rollback && target.revision != service.revision).then(|| {
+            let version = target.version;
+            format!("the last change of {name} was a rollback, so this returns to version {version}, which it undid")
+        });
     }
 
-    let name = &service.spec.name;
     let mut warning = format!("the rollback returns to version {} of {name}, which has never worked", target.version);
     if let Some(base) = service.base() {
         warning +=
@@ -188,7 +164,7 @@ pub fn canary_warning(spec: &ServiceSpec) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use shoal_cluster::id::RolloutId;
     use shoal_cluster::intent::model::update::Rollout;
     use shoal_cluster::view::RolloutView;
@@ -197,7 +173,7 @@ mod tests {
     use super::*;
 
     /// Returns views after a rollout of `web`. Slots 1 and 2 run, slot 1 also has a failed task, and slot 3 waits.
-    fn after(verdict: Verdict, written_since: bool) -> Views {
+    pub(crate) fn after(verdict: Verdict, written_since: bool) -> Views {
         let mut views = testing::views();
         let web = &mut views.services[1];
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
@@ -216,24 +192,6 @@ mod tests {
         };
         views.rollouts.insert(web.id, rollout);
         views
-    }
-
-    fn state(views: &Views) -> Option<Option<DockerState>> {
-        update_status(views, &views.services[1]).map(|status| status.state)
-    }
-
-    #[test]
-    fn next_write_hides_a_finished_rollout() {
-        use Verdict::{Completed, Paused, Progressing, RollbackCompleted};
-        for (verdict, told, later) in [
-            (Progressing, DockerState::UPDATING, Some(Some(DockerState::UPDATING))),
-            (Completed, DockerState::COMPLETED, None),
-            (RollbackCompleted, DockerState::ROLLBACK_COMPLETED, None),
-            (Paused, DockerState::PAUSED, Some(None)),
-        ] {
-            assert_eq!(state(&after(verdict, false)), Some(Some(told)));
-            assert_eq!(state(&after(verdict, true)), later, "{verdict:?}");
-        }
     }
 
     #[test]
@@ -256,22 +214,5 @@ mod tests {
 
         views.services[1].revision ^= 1;
         assert!(message(&views).contains(views.members[0].meta.name.as_str()), "{}", message(&views));
-    }
-
-    /// Without the paused state, the Docker CLI would wait forever for the failing slot.
-    #[test]
-    fn pause_reappears_when_only_failures_remain() {
-        let mut views = after(Verdict::Paused, true);
-        views.services[1].spec.replicas = 2;
-        assert_eq!(state(&views), Some(None), "all slots are running");
-
-        let web = views.services[1].id;
-        let second =
-            views.tasks.to_mut().iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
-        second.report.state = TaskState::Failed;
-        assert_eq!(state(&views), Some(Some(DockerState::PAUSED)));
-
-        views.services[1].spec.replicas = 3;
-        assert_eq!(state(&views), Some(None), "the third slot has not started yet");
     }
 }

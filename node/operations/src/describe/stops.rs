@@ -10,9 +10,9 @@ pub fn reason_of(report: &TaskReport) -> Option<StopReason> {
 }
 
 /// Returns why the last task that has left a slot was stopped, unless that task ended by itself.
-pub fn last_in_slot(views: &Views, (service, slot): (ServiceId, u32)) -> Option<String> {
+pub fn last_in_slot(views: &Views, slot: (ServiceId, u32)) -> Option<String> {
     // The report of a task that was lost with its node still says that it runs.
-    let tasks = views.tasks_of(&service).iter().filter(|task| task.report.slot == slot);
+    let tasks = super::tasks::in_slot(views, slot).iter();
     let gone =
         tasks.filter(|task| !task.reachable || task.report.state >= TaskState::Stopping).map(|task| &task.report);
     let last = gone.max_by_key(|task| (task.origin.map(|origin| origin.number), task.since_ms))?;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use shoal_api::services::{NODE_DOWN, TaskCondition};
-use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
+use shoal_cluster::{ServiceId, Views};
 use shoal_engine::container::description::event_attributes;
 use shoal_engine::executor::settings::SwarmLabels;
 
@@ -23,6 +23,14 @@ pub fn numbers(views: &Views, service: &Service) -> Vec<u32> {
         Mode::ReplicatedJob { .. } => jobs::open(views, service),
         Mode::Global | Mode::GlobalJob => views.assignments.slots(&service.id).map(|(slot, _)| slot).collect(),
     }
+}
+
+/// Returns the reported tasks of one slot.
+pub fn in_slot(views: &Views, (service, slot): (ServiceId, u32)) -> &[TaskView] {
+    let tasks = views.tasks_of(&service);
+    let start = tasks.partition_point(|task| task.report.slot < slot);
+    let end = tasks.partition_point(|task| task.report.slot <= slot);
+    &tasks[start..end]
 }
 
 /// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
@@ -65,11 +73,15 @@ fn proof_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
         return None;
     }
 
+    Some(if is_unreachable(views, task) { TaskCondition::Unreachable } else { TaskCondition::Unproven })
+}
+
+/// Returns `true` if a running task has listened only at a loopback address for too long.
+pub fn is_unreachable(views: &Views, task: &TaskView) -> bool {
     // The symptom appears at once, and the node adds the error when it has waited long enough.
     let symptoms = views.symptoms.get(&task.node);
-    let is_on_loopback = symptoms.is_some_and(|all| all.contains_key(&Symptom::LoopbackOnly(report.id)));
-    let is_unreachable = is_on_loopback && !report.error.is_empty();
-    Some(if is_unreachable { TaskCondition::Unreachable } else { TaskCondition::Unproven })
+    let is_on_loopback = symptoms.is_some_and(|all| all.contains_key(&Symptom::LoopbackOnly(task.report.id)));
+    is_on_loopback && !task.report.error.is_empty()
 }
 
 /// Returns the reason why a task has failed or is lost.

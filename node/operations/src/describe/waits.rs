@@ -13,35 +13,30 @@ use shoal_cluster::{NodeId, Views};
 use shoal_engine::network::ports::shown;
 
 use super::names::{node_name, service_name};
+use super::plugins;
 use super::ties::{self, Data, Tie};
-use super::{failover, homes, plugins};
 
 /// The maximum number of ports, and of services for each port, in one explanation.
 const NAMED_MAX: usize = 4;
 
-/// Explains why the node to which a slot is assigned starts no task in it, as that node reports it.
-pub fn on_node(views: &Views, service: &Service, slot: u32) -> Option<String> {
-    let node = views.assignments.get(&(service.id, slot))?;
-    let reason = match views.waits.get(&(service.id, slot)) {
-        // A node reports a limited number of slots, but lists the services that wait for a failover separately.
-        Some(Wait::Takeover) | None => return failover::waits_at(views, node, &service.id),
-        Some(Wait::Occupied | Wait::Job | Wait::RestartPolicy) => return None,
-        Some(Wait::Home | Wait::SecondWriter) => return Some(homes::describe(views, service, slot)),
-        Some(Wait::VolumeElsewhere) => "waits for data that is on another node",
-        Some(Wait::VolumeHeld) => "waits for a volume that is being moved, or whose copy on its node is outdated",
-        Some(Wait::NoMajority) => "fenced: this side has no majority of the members",
-        Some(Wait::Addresses) => "waits for an address: its node has none left",
-        Some(Wait::OtherWriter) if service.spec.is_fenced() => {
-            "fenced: waits until no other node can still run its task"
-        }
-        Some(Wait::OtherWriter) => "waits until no other node can still write to its data",
-        Some(Wait::RemovedWriter) => "waits until a task of a removed service has stopped writing to its data",
-        Some(Wait::Resources) => "waits until other tasks release the host ports or generic resources that it needs",
-        Some(Wait::Room) => "waits for room there, which a running task of an unassigned slot still occupies",
-        Some(Wait::Key) => "waits for the key of its environment and command: make sure that a manager is running",
-        Some(Wait::Turn) => "waits until the update reaches it, and keeps its task on another node until then",
-    };
-    Some(reason.to_owned())
+/// Explains a reason that a node reports for starting no task in a slot.
+pub(crate) fn on_node(service: &Service, wait: Wait) -> &'static str {
+    match wait {
+        Wait::Occupied | Wait::Job | Wait::Takeover => "waits until its previous task has exited",
+        Wait::RestartPolicy => "waits for its restart delay",
+        Wait::Home | Wait::SecondWriter => "waits until a node is chosen for its host paths",
+        Wait::VolumeElsewhere => "waits for data that is on another node",
+        Wait::VolumeHeld => "waits for a volume that is being moved, or whose copy on its node is outdated",
+        Wait::NoMajority => "fenced: this side has no majority of the members",
+        Wait::Addresses => "waits for an address: its node has none left",
+        Wait::OtherWriter if service.spec.is_fenced() => "fenced: waits until no other node can still run its task",
+        Wait::OtherWriter => "waits until no other node can still write to its data",
+        Wait::RemovedWriter => "waits until a task of a removed service has stopped writing to its data",
+        Wait::Resources => "waits until other tasks release the host ports or generic resources that it needs",
+        Wait::Room => "waits for room there, which a running task of an unassigned slot still occupies",
+        Wait::Key => "waits for the key of its environment and command: make sure that a manager is running",
+        Wait::Turn => "waits until the update reaches it, and keeps its task on another node until then",
+    }
 }
 
 /// Explains why its data keeps a slot from starting. Returns `None` if the slot does not depend on any data.

@@ -7,7 +7,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 
-use super::evidence;
+use super::{attempts, evidence};
 
 /// A restart delay of this length serves as a schedule, so even a run that ends at once is intended.
 const SCHEDULE_DELAY_MS: u64 = 30_000;
@@ -27,11 +27,6 @@ pub fn exits_on_purpose(views: &Views, service: &Service, slot: u32) -> bool {
 }
 
 /// Returns the task whose exit has caused the last restart of a slot.
-pub(crate) fn last_exit(views: &Views, (service, slot): (ServiceId, u32)) -> Option<&TaskView> {
-    let past = views.attempts.get(&(service, slot)).filter(|past| past.next == Next::Another)?;
-    let tasks = views.tasks_of(&service);
-    let from_slot = &tasks[tasks.partition_point(|task| task.report.slot < slot)..];
-
-    let mut in_slot = from_slot.iter().take_while(|task| task.report.slot == slot);
-    in_slot.find(|task| task.report.state.is_final() && task.report.since_ms == past.since_ms)
+pub(crate) fn last_exit(views: &Views, slot: (ServiceId, u32)) -> Option<&TaskView> {
+    attempts::last_of(views, slot, views.attempts.get(&slot).filter(|past| past.next == Next::Another)?)
 }

@@ -14,7 +14,7 @@ use shoal_engine::events::{Event, Kind};
 
 use super::runs;
 use crate::describe::names::image_text;
-use crate::describe::rollouts::update_status;
+use crate::status::rollouts::update_status;
 
 type Attributes = BTreeMap<String, String>;
 

@@ -1,102 +1,145 @@
-//! Finds the problems of services that have the same cause. Each function returns a map from effects to causes.
+//! Finds the problem that explains each problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_api::problems::{Problem, ProblemKind};
-use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::reports::attempts::Attempts;
-use shoal_cluster::reports::task::{End, TaskState};
-use shoal_cluster::{ServiceId, Views};
+use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
+use shoal_cluster::{NodeId, Views};
 use shoal_engine::diagnostics::conditions::kind::{Condition, ConditionKind};
 
 use super::effects::{ProblemKey, key};
-use super::slots;
+use super::{backups, culprits, struggling};
 use crate::describe::names::node_name;
-use crate::describe::tasks;
+use crate::status::ServiceStatus;
 
-/// Groups the problems that follow from one obstacle on the nodes, such as a missing bind path.
+#[derive(Default)]
+pub(super) struct Causes {
+    pub(super) by_effect: BTreeMap<ProblemKey, ProblemKey>,
+    /// The shortages of nodes that are problems only because they have effects.
+    pub(super) shortages: Vec<Problem>,
+}
+
+/// A problem, with the status of its service if it concerns one.
+type Subject<'a> = (&'a Problem, Option<ServiceStatus<'a>>);
+
+impl Causes {
+    /// The problems must be in order of urgency.
+    pub(super) fn of(views: &Views, problems: &[Problem], now_ms: u64) -> Self {
+        let mut subjects: Vec<Subject<'_>> = Vec::new();
+        for problem in problems {
+            let service = match problem.kind.subject_kind() {
+                SubjectKind::Service => views.services.named(&problem.subject),
+                _ => None,
+            };
+            subjects.push((problem, service.map(|service| ServiceStatus::of(views, service, now_ms))));
+        }
+
+        // The widest cause comes first. A problem that it explains takes no part in the narrower causes.
+        let mut causes = Self { by_effect: wide_causes(views, &subjects, now_ms), shortages: Vec::new() };
+        let leaders: BTreeSet<ProblemKey> = causes.by_effect.values().cloned().collect();
+        subjects.retain(|(problem, _)| !causes.by_effect.contains_key(&key(problem)));
+        let mut present: BTreeSet<ProblemKey> = subjects.iter().map(|(problem, _)| key(problem)).collect();
+
+        for (problem, status) in &subjects {
+            // A cause within the service rules out its node, unless the problem also stands for other services.
+            let own = match status {
+                Some(status) if !leaders.contains(&key(problem)) => within_service(problem, status, &present),
+                _ => None,
+            };
+            if let Some(cause) = own.or_else(|| causes.struggling_node(views, problem, status.as_ref(), &mut present)) {
+                causes.by_effect.insert(key(problem), cause);
+            }
+        }
+        causes
+    }
+
+    fn struggling_node(
+        &mut self,
+        views: &Views,
+        effect: &Problem,
+        status: Option<&ServiceStatus<'_>>,
+        present: &mut BTreeSet<ProblemKey>,
+    ) -> Option<ProblemKey> {
+        let node = if effect.kind == ProblemKind::NodeDown {
+            views.listed().find(|member| !member.state.is_up() && member.meta.name.as_str() == effect.subject)?.id
+        } else {
+            culprits::slow_node(status?, effect.kind)?
+        };
+        // A bad link fails no health check, and a node that has flapped may now be down for good.
+        if struggling::is_flapping(views, &node) && effect.kind != ProblemKind::RouteFailing {
+            return None;
+        }
+
+        let cause = (ProblemKind::NodeStruggling, node_name(views, &node));
+        if !present.contains(&cause) {
+            self.shortages.push(struggling::shortage(views, &node, effect.kind)?);
+            present.insert(cause.clone());
+        }
+        Some(cause)
+    }
+}
+
+/// Finds the effects of nodes that are down, and of obstacles on the hosts, such as a missing bind path.
 ///
-/// The most urgent problem of a service stands for the group. The condition of a node is only a warning, and would
+/// The most urgent problem of a service stands for an obstacle. The condition of a node is only a warning, and would
 /// hide an outage.
-pub(super) fn of_obstacles(views: &Views, problems: &[Problem]) -> BTreeMap<ProblemKey, ProblemKey> {
-    use ProblemKind::{JobFailed, PlacementBlocked, ServiceDegraded, UpdatePaused};
+fn wide_causes(views: &Views, subjects: &[Subject<'_>], now_ms: u64) -> BTreeMap<ProblemKey, ProblemKey> {
+    use ProblemKind::{
+        BackupOverdue, FailoverWaiting, JobFailed, JobMissed, NoMajority, NodeCondition, NodeDown, PlacementBlocked,
+        ServiceDegraded, UpdatePaused,
+    };
 
-    let obstacles = obstacles_by_service(views);
-    let mut first: BTreeMap<&str, ProblemKey> = BTreeMap::new();
+    let down = views.listed().filter(|member| !member.state.is_up() && !views.removed.contains_key(&member.id));
+    let down: BTreeSet<NodeId> = down.map(|member| member.id).collect();
+    let listed: BTreeSet<ProblemKey> = subjects.iter().map(|(problem, _)| key(problem)).collect();
+    let backed_up = backups::volume_holders(views, now_ms);
+
     let mut causes = BTreeMap::new();
-    for problem in problems {
-        if matches!(problem.kind, ServiceDegraded | JobFailed | PlacementBlocked | UpdatePaused)
-            && let Some(texts) = obstacles.get(problem.subject.as_str())
+    let mut first: BTreeMap<&str, ProblemKey> = BTreeMap::new();
+    for (problem, status) in subjects {
+        let node = match (problem.kind, status) {
+            (NoMajority | FailoverWaiting, _) => culprits::only(&down),
+            (JobMissed, _) if views.standing.is_isolated() => culprits::only(&down),
+            (ServiceDegraded | PlacementBlocked | JobMissed, Some(status)) => culprits::missing_node(status, &down),
+            (BackupOverdue, _) => backed_up.get(&problem.subject).copied().filter(|node| down.contains(node)),
+            _ => None,
+        };
+
+        // A node that is down for maintenance has only a warning, which must not hide an error.
+        if let Some(cause) = node.map(|node| (NodeDown, node_name(views, &node))).filter(|it| listed.contains(it)) {
+            causes.insert(key(problem), cause);
+        } else if let (ServiceDegraded | JobFailed | PlacementBlocked | UpdatePaused, Some(status)) =
+            (problem.kind, status)
+            && !culprits::fails_after_start(status)
         {
-            if let Some(cause) = texts.iter().find_map(|text| first.get(*text)) {
+            let obstacles = views.conditions.values().flatten().filter(|it| it.blocks.contains(&status.service.id));
+            if let Some(cause) = obstacles.clone().find_map(|obstacle| first.get(obstacle.text.as_str())) {
                 causes.insert(key(problem), cause.clone());
             }
-            for text in texts {
-                first.entry(*text).or_insert_with(|| key(problem));
+            for obstacle in obstacles {
+                first.entry(&obstacle.text).or_insert_with(|| key(problem));
             }
         }
     }
 
     for (node, conditions) in &views.conditions {
         // One problem lists all these conditions, so it stays separate if any of them is unexplained.
-        let listed = conditions.iter().filter(|condition| Condition::decode(condition).kind == ConditionKind::Other);
-        let explained: Option<Vec<&ProblemKey>> = listed.map(|condition| first.get(condition.text.as_str())).collect();
+        let others = conditions.iter().filter(|condition| Condition::decode(condition).kind == ConditionKind::Other);
+        let explained: Option<Vec<&ProblemKey>> = others.map(|condition| first.get(condition.text.as_str())).collect();
         if let Some(cause) = explained.and_then(|all| all.first().copied()) {
-            causes.insert((ProblemKind::NodeCondition, node_name(views, node)), cause.clone());
+            causes.insert((NodeCondition, node_name(views, node)), cause.clone());
         }
     }
     causes
 }
 
-/// Returns the conditions that block each service, by its name.
-fn obstacles_by_service(views: &Views) -> BTreeMap<&str, BTreeSet<&str>> {
-    let mut by_id: BTreeMap<ServiceId, BTreeSet<&str>> = BTreeMap::new();
-    for condition in views.conditions.values().flatten() {
-        for service in &condition.blocks {
-            by_id.entry(*service).or_default().insert(&condition.text);
-        }
-    }
+/// Returns another problem of the same service from which a problem follows.
+fn within_service(problem: &Problem, status: &ServiceStatus<'_>, present: &BTreeSet<ProblemKey>) -> Option<ProblemKey> {
+    let mut candidates = possible_causes(problem.kind).iter().map(|kind| (*kind, problem.subject.clone()));
+    let cause = candidates.find(|cause| present.contains(cause))?;
 
-    let mut by_name = BTreeMap::new();
-    for service in views.services.iter() {
-        // Tasks that start on other nodes and fail there have a cause of their own.
-        if let Some(texts) = by_id.remove(&service.id)
-            && !fails_after_start(views, service)
-        {
-            by_name.insert(service.spec.name.as_str(), texts);
-        }
-    }
-    by_name
-}
-
-fn fails_after_start(views: &Views, service: &Service) -> bool {
-    let mut exits =
-        tasks::numbers(views, service).into_iter().filter_map(|slot| slots::last_exit(views, service, slot));
-    exits.any(|task| {
-        matches!(task.report.end(), Some(End::Exited | End::ServerStopped | End::Unhealthy))
-            && task.report.outcome() == TaskState::Failed
-    })
-}
-
-/// Groups the problems of one service that follow from each other.
-pub(super) fn within_services(views: &Views, problems: &[Problem]) -> BTreeMap<ProblemKey, ProblemKey> {
-    let present: BTreeSet<(ProblemKind, &str)> = problems.iter().map(|it| (it.kind, it.subject.as_str())).collect();
-
-    let mut causes = BTreeMap::new();
-    for problem in problems {
-        let subject = problem.subject.as_str();
-        let Some(cause) = possible_causes(problem.kind).iter().find(|kind| present.contains(&(**kind, subject))) else {
-            continue;
-        };
-
-        // A slot that no node can take is a second cause, and a problem that stands for other services is one too.
-        let is_degraded = problem.kind == ProblemKind::ServiceDegraded || *cause == ProblemKind::ServiceDegraded;
-        let has_second_cause = !problem.effects.is_empty() || (is_degraded && lacks_node(views, subject));
-        if !has_second_cause {
-            causes.insert(key(problem), (*cause, problem.subject.clone()));
-        }
-    }
-    causes
+    // A slot that no node can take is a second cause.
+    let is_degraded = problem.kind == ProblemKind::ServiceDegraded || cause.0 == ProblemKind::ServiceDegraded;
+    if is_degraded && status.slots.iter().any(|slot| slot.is_unplaced()) { None } else { Some(cause) }
 }
 
 /// Returns the kinds that explain a problem of the same service, starting with the most specific kind.
@@ -116,14 +159,6 @@ fn possible_causes(effect: ProblemKind) -> &'static [ProblemKind] {
         JobMissed => &[JobSlow],
         _ => &[],
     }
-}
-
-fn lacks_node(views: &Views, name: &str) -> bool {
-    let Some(service) = views.services.named(name) else { return false };
-    tasks::numbers(views, service).into_iter().any(|slot| {
-        let slot = (service.id, slot);
-        views.assignments.get(&slot).is_none() && !views.attempts.get(&slot).is_some_and(Attempts::is_over)
-    })
 }
 
 #[cfg(test)]

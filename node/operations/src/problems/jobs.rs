@@ -13,9 +13,9 @@ use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::task::TaskState;
 
 use super::{Fix, placement, problem, quoted, slots};
-use crate::describe::pending::PendingReasons;
 use crate::describe::schedules::{self, OVERDUE_MS};
 use crate::describe::tasks;
+use crate::status::ServiceStatus;
 
 /// A job that is still being retried is reported after this number of failures in one slot.
 const FAILURES_MAX: u64 = 3;
@@ -25,28 +25,19 @@ const SLOW_EXCESS_MS: u64 = 60_000;
 /// The number of successful runs from which the usual duration is known.
 const SLOW_RUNS_MIN: usize = 2;
 
-pub(super) fn of(views: &Views, reasons: &mut PendingReasons<'_>, job: &Service, now_ms: u64) -> Vec<Problem> {
-    let failure = keeps_failing(views, reasons, job).or_else(|| failed(views, job));
-    let found = [failure, missed(views, job, now_ms), placement::blocked(views, reasons, job), inactive_label(job)];
+pub(super) fn of(status: &ServiceStatus<'_>) -> Vec<Problem> {
+    let ServiceStatus { views, service: job, now_ms, .. } = *status;
+    let failure = keeps_failing(status).or_else(|| failed(views, job));
+    let found = [failure, missed(views, job, now_ms), placement::blocked(status), inactive_label(job)];
     found.into_iter().flatten().chain(slow(views, job, now_ms)).collect()
 }
 
 /// By default, a job is retried forever, so its run never ends as failed.
-fn keeps_failing(views: &Views, reasons: &mut PendingReasons<'_>, job: &Service) -> Option<Problem> {
-    let slot = tasks::numbers(views, job).into_iter().find(|slot| {
-        let past = views.attempts.get(&(job.id, *slot));
-        past.is_some_and(|past| past.next == Next::Another && past.ended >= FAILURES_MAX)
-    })?;
-
-    let name = job.spec.name.as_str();
-    let cause = slots::cause(views, reasons, job, slot);
-    Some(problem(
-        ProblemKind::JobFailed,
-        name,
-        &format!("Job {name} keeps failing"),
-        &cause,
-        slots::fix(views, job, slot),
-    ))
+fn keeps_failing(status: &ServiceStatus<'_>) -> Option<Problem> {
+    let slot = status.slots.iter().find(|slot| !slot.is_over() && slot.exits >= FAILURES_MAX)?;
+    let name = status.service.spec.name.as_str();
+    let summary = format!("Job {name} keeps failing");
+    Some(problem(ProblemKind::JobFailed, name, &summary, &slots::cause(status, slot), slots::fix(status, slot)))
 }
 
 /// A scheduled job has failed until one of its runs succeeds. Any other job has failed if a slot has given up.

@@ -5,51 +5,33 @@ use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Service};
-use shoal_cluster::plan::host_paths::PathObstacle;
+use shoal_cluster::plan::host_paths::{PathObstacle, PathWait};
 use shoal_cluster::plan::placement::Obstacles;
-use shoal_cluster::reports::attempts::Attempts;
 
-use super::{Fix, problem, quoted};
+use super::{Fix, problem, quoted, slots};
 use crate::backups::summary as backups;
 use crate::describe::advice::{Change, Edit};
 use crate::describe::names::node_name;
-use crate::describe::pending::{self, PendingReasons};
 use crate::describe::ties::Tie;
-use crate::describe::{homes, tasks};
+use crate::describe::{homes, pending};
+use crate::status::{Activity, Cause, ServiceStatus};
 
 /// Reports a slot without a node or without a home, in the cases in which no task of a service is missing.
-pub(super) fn blocked(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service) -> Option<Problem> {
-    let slots = tasks::numbers(views, service);
-    let slot = if slots.is_empty() && needs_a_node(views, service) {
-        0
-    } else {
-        slots.into_iter().find(|slot| {
-            let key = (service.id, *slot);
-            let wait = homes::wait(views, service, *slot);
-            let lacks_home = wait.is_some_and(|wait| !homes::is_brief(views, service, wait, now_ms()));
-            (lacks_home || views.assignments.get(&key).is_none())
-                && !views.attempts.get(&key).is_some_and(Attempts::is_over)
-        })?
-    };
+pub(super) fn blocked(status: &ServiceStatus<'_>) -> Option<Problem> {
+    let ServiceStatus { views, service, now_ms, .. } = *status;
+    let slot = status.slots.iter().chain(&status.without_node).find(|slot| match slot.activity {
+        Activity::Waiting(Cause::HostPath(Some(wait))) => !homes::is_brief(views, service, wait, now_ms),
+        _ => slot.is_unplaced(),
+    })?;
 
     let name = service.spec.name.as_str();
-    let cause = reasons.of(service, slot).unwrap_or_default();
-    let fix =
-        fix(views, service, slot).unwrap_or_else(|| Fix::new("Add a suitable node. List the nodes:", "shoal node ls"));
-    Some(problem(ProblemKind::PlacementBlocked, name, &format!("No node can take a task of {name}"), &cause, fix))
-}
-
-/// A global service has no slots while no node is eligible.
-fn needs_a_node(views: &Views, service: &Service) -> bool {
-    match service.spec.mode {
-        Mode::Global => views.attempts.range((service.id, 0)..=(service.id, u32::MAX)).all(|(_, past)| !past.is_over()),
-        Mode::Replicated | Mode::ReplicatedJob { .. } | Mode::GlobalJob => false,
-    }
+    let summary = format!("No node can take a task of {name}");
+    Some(problem(ProblemKind::PlacementBlocked, name, &summary, &status.reason(slot)?, slots::fix(status, slot)))
 }
 
 /// Chooses the command for a slot without a node. It starts with the nodes that come closest to taking the slot.
 pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
-    if let Some(fix) = for_home(views, service, slot).or_else(|| for_volume(views, service, slot)) {
+    if let Some(fix) = for_volume(views, service, slot) {
         return Some(fix);
     }
 
@@ -81,9 +63,8 @@ pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
 }
 
 /// Chooses the command for a slot that waits for the home of a host path.
-pub(super) fn for_home(views: &Views, service: &Service, slot: u32) -> Option<Fix> {
-    let wait = homes::wait(views, service, slot)?;
-    Some(match wait.reason {
+pub(super) fn for_home(views: &Views, service: &Service, slot: u32, wait: &PathWait) -> Fix {
+    match wait.reason {
         PathObstacle::Unchecked(node) => {
             let advice = format!("Check on {} that the path's file system responds:", node_name(views, &node));
             Fix::new(advice, format!("ls {}", quoted(&wait.path)))
@@ -105,7 +86,7 @@ pub(super) fn for_home(views: &Views, service: &Service, slot: u32) -> Option<Fi
         PathObstacle::SecondWriter => {
             Fix::change("Make one of these changes, or run a single replica", Change::scale(&service.spec, 1))
         }
-    })
+    }
 }
 
 fn for_volume(views: &Views, service: &Service, slot: u32) -> Option<Fix> {

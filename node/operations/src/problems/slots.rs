@@ -1,9 +1,10 @@
 //! Explains why a slot has no running task, and chooses the command that helps.
 
-use shoal_api::escape;
+#[cfg(test)]
+mod tests;
+
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::Verdict;
-use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::view::TaskView;
@@ -11,45 +12,52 @@ use shoal_cluster::{NodeId, Views};
 
 use super::{Fix, placement, reporters};
 use crate::describe::advice::{Change, Edit};
+use crate::describe::attempts;
 use crate::describe::names::node_name;
-use crate::describe::pending::PendingReasons;
-use crate::describe::{attempts, tasks};
+use crate::status::{Cause, ServiceStatus, SlotStatus};
 
 /// The shortest start period that is advised for an overdue task.
 const START_PERIOD_MINUTES: u64 = 10;
 
-pub(super) fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, slot: u32) -> String {
-    let name = name(views, service, slot);
-    if is_overdue(views, service, slot) {
-        return format!("{name}: has failed its health check since its start, and keeps running because it has data");
-    }
-
-    let mut in_slot = views.tasks_of(&service.id).iter().filter(|task| task.report.slot == slot);
-    let is_stopping = in_slot.clone().any(|task| task.reachable && task.report.state == TaskState::Stopping);
-    let otherwise = if is_stopping { "waits until its previous task has exited" } else { "is about to start" };
-    let reason = match in_slot.find(|task| task.desired && task.reachable).map(|task| task.report.state) {
-        Some(TaskState::Preparing) => "is pulling its image, or preparing its container".to_owned(),
-        Some(TaskState::Starting) => "is starting, or its health check has not passed yet".to_owned(),
-        Some(TaskState::Running) => "restarts repeatedly".to_owned(),
-        _ => reasons.of(service, slot).unwrap_or_else(|| otherwise.to_owned()),
-    };
-
-    let reported = attempts::last_error(views, (service.id, slot)).map(|error| escape::line(&error));
-    match reported.or_else(|| tasks::error_of(views, last_exit(views, service, slot)?)) {
+pub(super) fn cause(status: &ServiceStatus<'_>, slot: &SlotStatus<'_>) -> String {
+    let name = name(status.views, status.service, slot.number);
+    let reason = status.reason(slot).unwrap_or_else(|| "runs again".to_owned());
+    match status.last_error(slot) {
         Some(error) => format!("{name}: {reason}. Last error: {error}"),
         None => format!("{name}: {reason}"),
     }
 }
 
-/// Returns the slot's last task of the current revision that has exited by itself.
-pub(super) fn last_exit<'a>(views: &'a Views, service: &Service, slot: u32) -> Option<&'a TaskView> {
-    let revision = service.revision;
-    views.tasks_of(&service.id).iter().find(|task| {
-        let report = &task.report;
-        report.slot == slot
-            && report.revision == revision
-            && matches!(report.state, TaskState::Failed | TaskState::Complete)
-    })
+/// Chooses the next step for a slot that does not work.
+pub(super) fn fix(status: &ServiceStatus<'_>, slot: &SlotStatus<'_>) -> Fix {
+    let ServiceStatus { views, service, .. } = *status;
+    let found = match slot.cause() {
+        Some(Cause::Overdue(_)) => Some(longer_start_period(views, service, slot.number)),
+        Some(Cause::HostPath(Some(wait))) => Some(placement::for_home(views, service, slot.number, wait)),
+        Some(Cause::NoNode(_) | Cause::Volume { .. }) if slot.is_unplaced() => {
+            placement::fix(views, service, slot.number)
+        }
+        Some(
+            Cause::Unreported
+            | Cause::Stopping
+            | Cause::Preparing(_)
+            | Cause::Starting(_)
+            | Cause::CrashLoop(_)
+            | Cause::Exited(_)
+            | Cause::NoNode(_)
+            | Cause::Volume { .. }
+            | Cause::HostPath(None)
+            | Cause::Failover(_)
+            | Cause::Agent(_),
+        )
+        | None => slot.last_exit.map(|task| after_exit(views, service, task)),
+    };
+
+    match found {
+        Some(fix) => fix,
+        None if status.without_node.is_some() => Fix::new("Add a suitable node. List the nodes:", "shoal node ls"),
+        None => explain("Show all details of this task:", views, service, slot.number),
+    }
 }
 
 /// Returns the name by which `shoal why` knows a slot.
@@ -63,11 +71,6 @@ pub(super) fn name(views: &Views, service: &Service, slot: u32) -> String {
 /// Names a task and its node, as in `web.2 on node-a`.
 pub(super) fn task_on_node(views: &Views, service: &Service, task: &TaskView) -> String {
     format!("{} on {}", name(views, service, task.report.slot), node_name(views, &task.node))
-}
-
-fn is_overdue(views: &Views, service: &Service, slot: u32) -> bool {
-    let mut tasks = views.tasks_of(&service.id).iter();
-    tasks.any(|task| task.report.slot == slot && task.reachable && task.report.is_overdue())
 }
 
 /// Returns the fix for a slot whose task is overdue.
@@ -84,21 +87,6 @@ pub(super) fn longer_start_period(views: &Views, service: &Service, slot: u32) -
         name(views, service, slot)
     );
     Fix::change(&purpose, change)
-}
-
-pub(super) fn fix(views: &Views, service: &Service, slot: u32) -> Fix {
-    if is_overdue(views, service, slot) {
-        return longer_start_period(views, service, slot);
-    }
-
-    let has_given_up = views.attempts.get(&(service.id, slot)).is_some_and(|past| past.next == Next::GivenUp);
-    let found = if views.assignments.get(&(service.id, slot)).is_none() && !has_given_up {
-        placement::fix(views, service, slot)
-    } else {
-        let after_exit = || last_exit(views, service, slot).map(|task| after_exit(views, service, task));
-        placement::for_home(views, service, slot).or_else(after_exit)
-    };
-    found.unwrap_or_else(|| explain("Show all details of this task:", views, service, slot))
 }
 
 /// Chooses the command for a service whose task has exited by itself.

@@ -1,20 +1,16 @@
-//! Finds the nodes that are up but do not work properly, and the problems that they explain.
+//! Finds the nodes that are up but do not work properly.
 //!
 //! A hung disk and repeated returns are always reported. A shortage of memory or processor time is reported only
 //! together with its effects, because a busy node that serves its clients needs no attention.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::reports::symptoms::Symptom;
-use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::{NodeId, Views};
 
-use super::clients::failure_of_task;
-use super::effects::{ProblemKey, key};
-use super::{Fix, problem, reporters, slots};
+use super::{Fix, problem};
 use crate::describe::names::node_name;
-use crate::describe::tasks;
 
 #[derive(Clone, Copy)]
 enum Resource {
@@ -38,7 +34,7 @@ pub(super) fn nodes(views: &Views, stalled_disks: &BTreeSet<NodeId>) -> Vec<Prob
 }
 
 /// A node with a bad link sees all other nodes flap, so most of the other nodes must agree.
-fn is_flapping(views: &Views, node: &NodeId) -> bool {
+pub(super) fn is_flapping(views: &Views, node: &NodeId) -> bool {
     let witnesses = views.failovers.iter().filter(|(_, failover)| failover.flapping.contains(node)).count();
     // Nodes that are down count too. Otherwise the node with the bad link is a majority whenever it is cut off.
     let others = views.listed().filter(|member| member.id != *node && !views.removed.contains_key(&member.id));
@@ -75,95 +71,17 @@ fn describe(node: &str, resource: Resource) -> Problem {
     problem(ProblemKind::NodeStruggling, node, &summary, cause, fix)
 }
 
-/// Returns a map from effects to their causes, and adds the shortages that have effects to the problems.
-pub(super) fn explain(views: &Views, problems: &mut Vec<Problem>) -> BTreeMap<ProblemKey, ProblemKey> {
-    let mut causes = BTreeMap::new();
-    let mut shortages = Vec::new();
-    let known = problems.iter().filter(|problem| problem.kind == ProblemKind::NodeStruggling);
-    let mut struggling: BTreeSet<String> = known.map(|problem| problem.subject.clone()).collect();
-
-    for effect in problems.iter() {
-        let Some(node) = troubled_node(views, effect) else { continue };
-        let name = node_name(views, &node);
-        // A bad link fails no health check, and a node that has flapped may now be down for good.
-        if is_flapping(views, &node) && effect.kind != ProblemKind::RouteFailing {
-            continue;
-        }
-
-        if !struggling.contains(&name) {
-            let Some(resource) = shortage(views, &node, effect.kind) else { continue };
-            shortages.push(describe(&name, resource));
-            struggling.insert(name.clone());
-        }
-        causes.insert(key(effect), (ProblemKind::NodeStruggling, name));
-    }
-
-    problems.append(&mut shortages);
-    causes
-}
-
-fn shortage(views: &Views, node: &NodeId, effect: ProblemKind) -> Option<Resource> {
+/// Returns the problem of a node whose shortage of memory or processor time would explain an effect.
+pub(super) fn shortage(views: &Views, node: &NodeId, effect: ProblemKind) -> Option<Problem> {
     let has = |symptom| views.symptoms.get(node).is_some_and(|symptoms| symptoms.contains_key(&symptom));
-    if effect == ProblemKind::OutOfMemory || has(Symptom::MemoryPressure) {
-        Some(Resource::Memory)
+    let resource = if effect == ProblemKind::OutOfMemory || has(Symptom::MemoryPressure) {
+        Resource::Memory
     } else if has(Symptom::CpuPressure) {
-        Some(Resource::Cpu)
+        Resource::Cpu
     } else {
-        None
-    }
-}
-
-/// Returns the node of a problem, if the problem affects no other node and a slow or full node can cause it.
-fn troubled_node(views: &Views, problem: &Problem) -> Option<NodeId> {
-    let kind = problem.kind;
-    if kind == ProblemKind::NodeDown {
-        let mut down = views.listed().filter(|member| !member.state.is_up());
-        return down.find(|member| member.meta.name.as_str() == problem.subject).map(|member| member.id);
-    }
-
-    let service = views.services.named(&problem.subject)?;
-    let running = views.tasks_of(&service.id).iter().filter(|it| it.reachable && it.report.state == TaskState::Running);
-    // A task that exits by itself or cannot be created has a reason of its own. Every revision counts, because a slot
-    // can still run the previous revision during an update.
-    let is_slow = |slot: u32| {
-        let mut reports = views.tasks_of(&service.id).iter().map(|task| &task.report);
-        let exit = reports.find(|it| it.slot == slot && matches!(it.state, TaskState::Failed | TaskState::Complete));
-        exit.is_none_or(|it| it.end() == Some(End::Unhealthy))
+        return None;
     };
-
-    let mut nodes = BTreeSet::new();
-    match kind {
-        ProblemKind::OutOfMemory => {
-            for (node, _) in reporters(views, Symptom::OomKills(service.id)) {
-                if slots::reached_limit(views, service, node).is_some() {
-                    return None;
-                }
-                nodes.insert(*node);
-            }
-        }
-        ProblemKind::CrashLoop if tasks::numbers(views, service).into_iter().all(is_slow) => {
-            nodes.extend(reporters(views, Symptom::Crashes(service.id)).map(|(node, _)| *node));
-        }
-        ProblemKind::ServiceDegraded => {
-            let served: BTreeSet<u32> = running.map(|task| task.report.slot).collect();
-            for slot in tasks::numbers(views, service).into_iter().filter(|slot| !served.contains(slot)) {
-                // A slot that its node holds back, for example without a majority, has a reason of its own too.
-                if !is_slow(slot) || views.waits.contains_key(&(service.id, slot)) {
-                    return None;
-                }
-                nodes.insert(*views.assignments.get(&(service.id, slot))?);
-            }
-        }
-        ProblemKind::RouteFailing | ProblemKind::PortNotListening | ProblemKind::JobSlow => {
-            nodes.extend(running.clone().filter(|task| failure_of_task(views, task).is_some()).map(|task| task.node));
-            if nodes.is_empty() && kind != ProblemKind::PortNotListening {
-                nodes.extend(running.map(|task| task.node));
-            }
-        }
-        _ => {}
-    }
-
-    if nodes.len() == 1 { nodes.pop_first() } else { None }
+    Some(describe(&node_name(views, node), resource))
 }
 
 #[cfg(test)]

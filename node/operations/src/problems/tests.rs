@@ -128,7 +128,7 @@ fn only_a_lasting_wait_for_a_home_blocks_the_placement() {
     ] {
         let mut views = views();
         add_wait(&mut views, reason);
-        let found = placement::blocked(&views, &mut PendingReasons::new(&views), &views.services[DB]);
+        let found = placement::blocked(&ServiceStatus::of(&views, &views.services[DB], NOW_MS));
         assert_eq!(found.map(|problem| problem.command).as_deref(), command, "{reason:?}");
 
         let reported = of_cluster(&views, NOW_MS).into_iter().find(|problem| problem.subject == "db");

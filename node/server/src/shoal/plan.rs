@@ -1,24 +1,22 @@
-//! Handles `/shoal/plan` and `/shoal/why`, which forecast and explain task placement.
+//! Handles `/shoal/plan`, which forecasts task placement.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use data_encoding::HEXLOWER;
-use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
+use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved};
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use shoal_cluster::plan::forecast::{Change, Forecast, Move};
-use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
+use shoal_cluster::plan::placement::{Assignments, Inputs, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::service_name;
 use shoal_operations::describe::ties::{Data, Tie};
-use shoal_operations::describe::{attempts, conditions, evidence, pending, ports, stops, waits};
+use shoal_operations::describe::{pending, waits};
 use shoal_sys::readers;
 
 use crate::http::error::{ApiError, abbreviate};
@@ -43,120 +41,6 @@ pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -
     // This takes about a second for the largest clusters.
     let computed = readers::PLANS.run(move |_| answer(&views, &changes)).await;
     computed.map(Json).map_err(|error| ApiError::internal(&error))
-}
-
-/// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
-pub(crate) async fn why(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
-    let views = cluster.views();
-    let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
-    let named = params.text("slot").filter(|_| service.spec.mode.is_global());
-    let on_node =
-        named.and_then(|text| views.assignments.slots(&service.id).find(|(_, at)| lookup::is_node(&views, at, text)));
-
-    let slot = match on_node {
-        Some((slot, _)) => slot,
-        None => u32::try_from(params.number("slot")?).unwrap_or(u32::MAX),
-    };
-
-    let id = service.id;
-    let name = service.spec.name.to_string();
-    let alone = waits::exclusive_note(&views, service);
-    let waits = waits::waits_for(&views, service, slot);
-
-    let shared = Arc::clone(&views);
-    let computed = readers::PLANS.run(move |_| Placement::of(Inputs::clone(&shared.inputs))).await;
-    let placement = computed.map_err(|error| ApiError::internal(&error))?;
-    let why = placement.why(&id, slot);
-
-    // The slot has no node because it waits for its data.
-    let is_unplaced = matches!(&why, None | Some(Why::Pending(_) | Why::WaitsForVolume(_)));
-    if is_unplaced
-        && service.spec.has_slot(slot)
-        && let Some(waits) = waits
-    {
-        let why = pending::PendingReasons::new(&views).of(service, slot).unwrap_or(waits)
-            + &recovery_note(&views, service, slot);
-        return Ok(Json(WhyAnswer {
-            service: name,
-            slot,
-            node: None,
-            why,
-            refused: Vec::new(),
-            stopped: stops::last_in_slot(&views, (id, slot)),
-            health: None,
-            unchecked: None,
-        }));
-    }
-
-    let why = why.ok_or_else(|| ApiError::not_found("slot", &format!("{name}.{slot}")))?;
-    let assignments = placement.assignments();
-    let at = assignments.get(&(id, slot)).copied();
-
-    let alone = if matches!(why, Why::Pending(_)) { &alone } else { "" };
-    let runs = views
-        .tasks_of(&id)
-        .iter()
-        .any(|task| task.report.slot == slot && task.reachable && !task.report.state.is_final());
-    let past = if runs { None } else { attempts::words(&views, service, slot, now_ms()) };
-    let error = past.as_ref().and_then(|_| attempts::last_error(&views, (id, slot)));
-    let wait = if runs { None } else { waits::on_node(&views, service, slot) };
-    let port = ports::waits_for(&views, service);
-
-    let mut explanation = format!("{}{alone}", explain(&views, &(id, slot), &why));
-    let tie = Tie::of(&views, service, slot).map(|tie| tie.describe(&views, "it"));
-    let details = [wait, past, error, port, tie].into_iter().flatten();
-    for detail in details.chain(conditions::blocking(&views, id)) {
-        explanation.push_str("; ");
-        explanation.push_str(&detail);
-    }
-
-    if !runs {
-        explanation.push_str(&missing_data_note(&views, service, slot));
-    }
-    if let Some(hint) = super::privileges::hint(&cluster, &views, service, slot).await {
-        explanation.push_str("; ");
-        explanation.push_str(&hint);
-    }
-
-    let refused = match &why {
-        Why::Displaced { refused } => refused.clone(),
-        _ => Vec::new(),
-    };
-
-    Ok(Json(WhyAnswer {
-        service: name,
-        slot,
-        node: at.map(|at| lookup::node_name(&views, &at)),
-        why: explanation,
-        unchecked: evidence::suggestion(&views, service),
-        refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
-        stopped: stops::last_in_slot(&views, (id, slot)),
-        health: super::health::failed_probe(&cluster, &views, (id, slot)).await,
-    }))
-}
-
-/// Returns a suffix with the age of the backup of each volume whose node is not up, and the command to restore it.
-fn recovery_note(views: &Views, service: &Service, slot: u32) -> String {
-    let mut notes = vec![String::new()];
-    for volume in backups::lost_volumes(views, service, slot) {
-        notes.push(backups::age_of_volume(views, &volume, now_ms()));
-        let command = backups::restore_command(views, &volume, now_ms());
-        notes.extend(command.map(|command| format!("if the data is lost, run `{command}`")));
-    }
-    notes.join("; ") + &missing_data_note(views, service, slot)
-}
-
-/// Returns a suffix with the age of the backup of each volume whose node cannot start the service, for example because
-/// the volume's directory is missing.
-fn missing_data_note(views: &Views, service: &Service, slot: u32) -> String {
-    let mut notes = vec![String::new()];
-    for (volume, _) in views.claims().of_slot(service, &service.spec.task, slot) {
-        let conditions = views.volumes.get(&volume).and_then(|holder| views.conditions.get(holder));
-        if conditions.into_iter().flatten().any(|condition| condition.blocks.contains(&service.id)) {
-            notes.push(backups::age_of_volume(views, &volume, now_ms()));
-        }
-    }
-    notes.join("; ")
 }
 
 /// Returns a suffix for a slot that would wait for its data: the age of the backup of each volume that it would lose,
@@ -265,7 +149,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
 }
 
 /// Explains the placement of a slot, and names the data for which it waits.
-fn explain(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
+pub(super) fn explain(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
     let Some(service) = views.service(&slot.0) else { return why.to_string() };
     match (why, views.slot_affinities.get(slot)) {
         (Why::WaitsForVolume(obstacle), Some(VolumeAffinity::At { volume, .. })) => match obstacle.of_node() {

@@ -12,8 +12,8 @@ use shoal_api::problems::Problem;
 use shoal_api::status::{
     DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
 };
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6};
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::view::PeerAgreement;
@@ -22,16 +22,16 @@ use shoal_engine::driver::commands::CommandRequest;
 use shoal_engine::monitoring::paths;
 use shoal_operations::cluster::{ClusterAccess, NodeInfo};
 use shoal_operations::describe::upgrade::{is_held_back, runs_recorded_release};
-use shoal_operations::describe::{evidence, tasks, ties};
+use shoal_operations::describe::{evidence, ties};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
+use shoal_operations::status::{self, ServiceStatus};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::swarm::nodes::role_word;
-use crate::swarm::services::{running, wanted};
 
 /// Timeout for collecting fresh digests from the other members.
 const COMPARE_MAX: Duration = Duration::from_millis(500);
@@ -60,6 +60,7 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
     };
 
     let problems = problems::current(&node.cluster, &views);
+    let services: Vec<ServiceStatus<'_>> = status::all(&views, now_ms()).collect();
     let notes = node.cluster.ignored_settings();
     let unchecked = views.services.iter().filter(|service| evidence::is_unchecked(&views, service));
 
@@ -79,8 +80,8 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
         plan: HEXLOWER.encode(&views.agreement.plan),
         members,
         services: views.services.len() as u64,
-        tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
-        tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
+        tasks_wanted: services.iter().map(ServiceStatus::wanted).sum(),
+        tasks_running: services.iter().map(ServiceStatus::working).sum(),
         unchecked: unchecked.map(|service| service.spec.name.to_string()).collect(),
         ties: ties::notes(&views),
         reserved: Reserved::of(&views.inputs, &views.assignments),
@@ -92,11 +93,6 @@ pub async fn status(State(node): State<MonitoringAccess>, RawQuery(query): RawQu
 
 fn as_warning(problem: &Problem) -> String {
     format!("{}: {}. {}", problem.summary, problem.cause.trim_end_matches('.'), problem.next_step())
-}
-
-/// Returns the number of a service's tasks that should be running. A job needs no tasks for its completed slots.
-fn wanted_now(views: &Views, service: &Service) -> u64 {
-    if service.spec.mode.is_job() { tasks::numbers(views, service).len() as u64 } else { wanted(views, service) }
 }
 
 /// Returns this node's current advertised address.

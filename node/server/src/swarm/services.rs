@@ -18,13 +18,14 @@ use shoal_api::versions::DEPLOYMENT_HEADER;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::Verdict;
-use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
 use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::access::{Permissions, check_api_label};
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning, update_status};
+use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning};
 use shoal_operations::describe::{self, jobs, waits};
+use shoal_operations::status::ServiceStatus;
+use shoal_operations::status::rollouts::update_status;
 use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
 
@@ -352,28 +353,18 @@ fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service, with_de
 }
 
 fn status(views: &Views, service: &Service) -> ServiceServiceStatus {
+    let status = ServiceStatus::of(views, service, now_ms());
+    // Docker defines the desired tasks by the spec, so they include the slots that have finished.
+    let desired = if service.spec.mode.is_global() {
+        status.wanted() + status.finished()
+    } else {
+        u64::from(service.spec.runners())
+    };
     ServiceServiceStatus {
-        running_tasks: Some(running(views, service.id)),
-        desired_tasks: Some(wanted(views, service)),
-        completed_tasks: Some(jobs::completed(views, service)),
+        running_tasks: Some(status.working()),
+        desired_tasks: Some(desired),
+        completed_tasks: Some(status.finished()),
     }
-}
-
-/// Returns the desired number of concurrent tasks. For a global service, this is the number of assigned nodes. For a
-/// global job, it also includes the completed tasks.
-pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
-    if !service.spec.mode.is_global() {
-        return u64::from(service.spec.runners());
-    }
-    views.assignments.slots(&service.id).count() as u64 + jobs::completed(views, service)
-}
-
-/// Returns the number of a service's tasks that are running on reachable nodes, except for those that are moving away.
-pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
-    let is_stranded = |slot| views.service(&service).is_some_and(|service| views.keeps_old_task(service, slot));
-    let tasks =
-        views.tasks_of(&service).iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
-    tasks.filter(|task| task.desired || is_stranded(task.report.slot)).count() as u64
 }
 
 /// Generates a name for an unnamed service from its image name and six random characters.

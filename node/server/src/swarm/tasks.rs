@@ -15,7 +15,7 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, PendingCode, STOP_LABEL, TaskCondition};
+use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, STOP_LABEL, TaskCondition};
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Service};
@@ -25,10 +25,10 @@ use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, Views};
 use shoal_engine::log_archive::Selection;
-use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::tasks::{condition_of, error_of, numbers, spec_of};
+use shoal_operations::describe::tasks::{condition_of, error_of, in_slot, spec_of};
 use shoal_operations::describe::{attempts, jobs, stops};
 use shoal_operations::monitoring::MonitoringAccess;
+use shoal_operations::status::{Activity, Cause, ServiceStatus, SlotStatus};
 
 use super::ports;
 use super::spec::{answer, answer_each, show_spec_of_task};
@@ -476,54 +476,70 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
 
 /// Shows slots without a task as pending tasks. Skips slots whose last task is listed and will not be restarted.
 fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
-    let mut taken: BTreeSet<(ServiceId, u32)> = BTreeSet::new();
-    let mut earlier: HashMap<(ServiceId, u32), Vec<&TaskReport>> = HashMap::new();
-    for task in filter.reported(views) {
-        let slot = (task.report.service, task.report.slot);
-        earlier.entry(slot).or_default().push(&task.report);
-        if task.desired && task.reachable {
-            taken.insert(slot);
-        }
-    }
-
-    let services = filter.existing_services(views).into_iter();
-    let services = services.filter(|service| filter.revision(views, service.revision, Some(service)));
-
-    let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
-    let free = slots.filter(|(service, slot)| filter.slot(*slot) && !taken.contains(&(service.id, *slot)));
-    let free = free.filter(|(service, slot)| !attempts::is_finished_with_task(views, (service.id, *slot)));
-
-    let mut reasons = PendingReasons::new(views);
-    for (service, slot) in free.take(PENDING_MAX) {
-        let state = attempts::state(views, (service.id, slot));
-        let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
-        let at = views.assignments.get(&(service.id, slot));
-
-        let earlier = earlier.get(&(service.id, slot)).map_or_default(Vec::as_slice);
-        let Some(stand_in) = stand_in(service, views.members.iter()) else { continue };
-        let unassigned = NextTask::of(service, slot, stand_in, earlier);
-        let assignee = at.and_then(|node| views.member(node));
-        let next = assignee.map_or(unassigned, |member| NextTask::of(service, slot, member, earlier));
-        if !filter.id(next.id, Some(unassigned.id)) {
+    let mut left = PENDING_MAX;
+    for service in filter.existing_services(views) {
+        // Clients inspect every task of a service, which must not compute the status of all slots each time.
+        let has_task = filter.slot.is_some_and(|slot| is_taken(in_slot(views, (service.id, slot))));
+        if has_task || !filter.revision(views, service.revision, Some(service)) {
             continue;
         }
 
-        // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
-        let after_earlier = earlier.iter().map(|task| after(task));
-        let since = after_earlier.fold(next.created_ms.min(now_ms()), u64::max);
-        let task = pending_task(service, slot, next.id, since);
-
-        // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
-        let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
-        let (code, reason) = reasons.with_code(service, slot).unzip();
-        let has_given_up = state == Some(DockerState::FAILED) && code == Some(PendingCode::RestartPolicy);
-        let condition = has_given_up.then_some(TaskCondition::GivenUp);
-        let labels = Some(label(PENDING_LABEL, code).chain(label(CONDITION_LABEL, condition)).collect());
-        let status = pending_status(since, state, reason);
-        let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
-        let task = Task { status: Some(status), desired_state, node_id, labels, ..task };
-        shown(Some(service), TaskWithNetworks { task, networks: Vec::new(), unassigned_id: Some(unassigned.id) });
+        let status = ServiceStatus::of(views, service, now_ms());
+        let free = status.slots.iter().filter(|slot| filter.slot(slot.number) && needs_row(&status, slot));
+        for slot in free.take(left) {
+            left -= 1;
+            if let Some(task) = show_pending(&status, slot, filter) {
+                shown(Some(service), task);
+            }
+        }
     }
+}
+
+fn is_taken(tasks: &[TaskView]) -> bool {
+    tasks.iter().any(|task| task.desired && task.reachable)
+}
+
+/// Returns `true` if no listed task stands for a slot.
+fn needs_row(status: &ServiceStatus<'_>, slot: &SlotStatus<'_>) -> bool {
+    let key = (status.service.id, slot.number);
+    let last = status.views.attempts.get(&key).and_then(|past| attempts::last_of(status.views, key, past));
+    !(is_taken(slot.tasks) || (slot.is_over() && last.is_some()))
+}
+
+fn show_pending(status: &ServiceStatus<'_>, slot: &SlotStatus<'_>, filter: &TaskFilter) -> Option<TaskWithNetworks> {
+    let ServiceStatus { views, service, .. } = *status;
+    let earlier: Vec<&TaskReport> = slot.tasks.iter().map(|task| &task.report).collect();
+    let unassigned = NextTask::of(service, slot.number, stand_in(service, views.members.iter())?, &earlier);
+    let assignee = slot.node.and_then(|node| views.member(&node));
+    let next = assignee.map_or(unassigned, |member| NextTask::of(service, slot.number, member, &earlier));
+    if !filter.id(next.id, Some(unassigned.id)) {
+        return None;
+    }
+
+    // Clients must sort the task after the slot's other tasks, even if those were dated by a fast clock.
+    let since = earlier.iter().map(|task| after(task)).fold(next.created_ms.min(status.now_ms), u64::max);
+    let mut task = pending_task(service, slot.number, next.id, since);
+
+    let state = match slot.activity {
+        Activity::Finished => DockerState::COMPLETE,
+        Activity::GivenUp(_) => DockerState::FAILED,
+        Activity::Failing(_) | Activity::Starting(Cause::Exited(_)) => DockerState::READY,
+        Activity::Steady | Activity::Starting(_) | Activity::Waiting(_) => DockerState::PENDING,
+    };
+    let code = slot.pending_code();
+    let condition = matches!(slot.activity, Activity::GivenUp(Cause::Exited(_))).then_some(TaskCondition::GivenUp);
+
+    // Clients take an error for a reason to stop waiting, so a task that is on its way has none.
+    task.status = Some(pending_status(since, state, code.and_then(|_| status.reason(slot))));
+    task.labels = Some(label(PENDING_LABEL, code).chain(label(CONDITION_LABEL, condition)).collect());
+    if slot.is_over() {
+        task.desired_state = Some(DockerState::SHUTDOWN);
+    }
+    // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
+    if service.spec.mode.is_global() || state != DockerState::PENDING {
+        task.node_id = slot.node.map(|node| node.to_string());
+    }
+    Some(TaskWithNetworks { task, networks: Vec::new(), unassigned_id: Some(unassigned.id) })
 }
 
 /// Returns the slot number that Docker shows. Tasks of global services have none.
@@ -531,11 +547,11 @@ fn slot_shown(service: &Service, slot: u32) -> Option<i64> {
     (!service.spec.mode.is_global()).then_some(i64::from(slot))
 }
 
-fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {
-    let message = if state.is_some() { "started before" } else { "waiting for a node" };
+fn pending_status(since_ms: u64, state: DockerState, error: Option<String>) -> TaskStatus {
+    let message = if state == DockerState::PENDING { "waiting for a node" } else { "started before" };
     TaskStatus {
         timestamp: Some(rfc3339(since_ms)),
-        state: state.or(Some(DockerState::PENDING)),
+        state: Some(state),
         message: Some(message.to_owned()),
         err: error,
         ..TaskStatus::default()

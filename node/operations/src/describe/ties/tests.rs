@@ -10,7 +10,7 @@ use shoal_cluster::reports::waits::Wait;
 use shoal_engine::testing::cluster::{node, node_input, views};
 
 use super::*;
-use crate::describe::pending::PendingReasons;
+use crate::status::ServiceStatus;
 
 /// The positions of the services in the fixed views.
 pub(crate) const DB: usize = 0;
@@ -63,7 +63,8 @@ pub(crate) fn add_wait(views: &mut Views, reason: PathObstacle) {
 }
 
 fn pending(views: &Views) -> String {
-    PendingReasons::new(views).of(&views.services[DB], 1).unwrap()
+    let status = ServiceStatus::of(views, &views.services[DB], shoal_api::timestamp::now_ms());
+    status.reason(&status.slots[0]).unwrap()
 }
 
 #[test]

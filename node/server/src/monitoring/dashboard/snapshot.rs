@@ -1,6 +1,6 @@
 //! Converts the views to the snapshot from which the dashboard renders its pages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use shoal_api::backups::ShownSchedule;
 use shoal_api::escape;
@@ -13,7 +13,6 @@ use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::network::{Port, PublishMode};
 use shoal_cluster::membership::member::{Member, Role};
-use shoal_cluster::reports::attempts::Next;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
@@ -24,13 +23,12 @@ use shoal_engine::network::containers::built_in_id;
 use shoal_engine::network::ports;
 use shoal_operations::backups::summary as backups;
 use shoal_operations::describe::names::image_text;
-use shoal_operations::describe::pending::PendingReasons;
-use shoal_operations::describe::{conditions, evidence, jobs, rollouts, schedules, tasks};
+use shoal_operations::describe::{conditions, evidence, rollouts, schedules, tasks};
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_operations::problems;
+use shoal_operations::status::{self, Activity, Cause, ServiceStatus, SlotStatus};
 
 use crate::engine::volumes::cluster::services_by_volume;
-use crate::swarm::services;
 use crate::swarm::spec::mode_word;
 
 /// The maximum number of slots without a task that are listed for each service.
@@ -53,14 +51,13 @@ pub(super) fn of(node: &MonitoringAccess, views: &Views) -> Snapshot {
         }
     }
 
-    let mut reasons = PendingReasons::new(views);
     let mut snapshot = Snapshot {
         served_by: node.cluster.about.name.to_string(),
         plan: views.agreement.plan,
         intent: views.agreement.intent,
         conflicts: views.conflicts.len() + views.revoked_writes.len(),
         problems: problems::current(&node.cluster, views),
-        services: views.services.iter().map(|service| show_service(views, &index, &mut reasons, service)).collect(),
+        services: status::all(views, now_ms()).map(|status| show_service(&status, &index)).collect(),
         volumes: volumes(views, &index),
         backups: backups::list(views, now_ms()).schedules.into_iter().map(without_next_run).collect(),
         networks: networks(views),
@@ -112,31 +109,20 @@ fn show_node(views: &Views, member: &Member) -> shown::Node {
     }
 }
 
-fn show_service(
-    views: &Views,
-    index: &NodeIndex,
-    reasons: &mut PendingReasons<'_>,
-    service: &Service,
-) -> shown::Service {
+fn show_service(status: &ServiceStatus<'_>, index: &NodeIndex) -> shown::Service {
+    let ServiceStatus { views, service, .. } = *status;
     let spec = &service.spec;
     let verdict = views.verdict(&service.id);
-    let revision = service.revision;
     let task_spec = &service.spec.task;
-    let slots = tasks::numbers(views, service);
 
-    let reported = views.tasks_of(&service.id);
-    let mut tasks: Vec<shown::Task> = reported.iter().map(|task| show_task(views, index, task, revision)).collect();
-    let taken = reported.iter().filter(|task| task.reachable && !task.report.state.is_final());
-    let taken: BTreeSet<u32> = taken.map(|task| task.report.slot).collect();
-    for slot in slots.iter().filter(|slot| !taken.contains(slot)).take(WAITING_MAX) {
-        tasks.extend(waiting_task(views, index, reasons, service, *slot));
-    }
+    let reported = views.tasks_of(&service.id).iter().map(|task| show_task(status, index, task));
+    let slots = status.open().chain(&status.without_node);
+    let empty = slots.filter(|slot| slot.tasks.iter().all(|task| !task.reachable || task.report.state.is_final()));
+    let waiting = empty.take(WAITING_MAX).map(|slot| waiting_task(status, index, slot));
+    let mut tasks: Vec<shown::Task> = reported.chain(waiting).collect();
     tasks.sort_by_key(|task| (task.slot, task.state.is_history()));
 
-    let is_done = |slot: &&u32| views.attempts.get(&(service.id, **slot)).is_some_and(|past| past.next == Next::Done);
-    let completed =
-        if spec.mode.is_job() { jobs::completed(views, service) } else { slots.iter().filter(is_done).count() as u64 };
-
+    let canary = views.undecided_canary(&service.id);
     let rollout = views.rollouts.get(&service.id).zip(rollouts::status(views, service));
     shown::Service {
         id: service.id,
@@ -151,9 +137,9 @@ fn show_service(
         updated_ms: service.updated_ms,
         has_history: !service.history.is_empty(),
         replicas: spec.replicas,
-        wanted: slots.len() as u64,
-        running: services::running(views, service.id),
-        completed,
+        wanted: status.wanted(),
+        running: status.working(),
+        completed: status.finished(),
         reserved: spec.reserved,
         ports: service.spec.endpoint.ports.iter().take(PORTS_MAX).filter_map(show_port).collect(),
         routes: routes(views, service),
@@ -161,7 +147,8 @@ fn show_service(
         problem: None,
         rollout: rollout.map(|(view, status)| shown::Rollout {
             verdict,
-            has_canary: views.undecided_canary(&service.id).is_some(),
+            has_canary: canary.is_some(),
+            needs_promotion: canary.is_some_and(|it| it.policy.hold_ms.is_none() && it.phase.since_ms().is_some()),
             message: status.message.unwrap_or_default(),
             updated: view.arrived,
             total: view.slots,
@@ -171,7 +158,8 @@ fn show_service(
     }
 }
 
-fn show_task(views: &Views, index: &NodeIndex, task: &TaskView, revision: u64) -> shown::Task {
+fn show_task(status: &ServiceStatus<'_>, index: &NodeIndex, task: &TaskView) -> shown::Task {
+    let views = status.views;
     let report = &task.report;
     let state = match report.state {
         TaskState::Complete => State::Complete,
@@ -184,47 +172,47 @@ fn show_task(views: &Views, index: &NodeIndex, task: &TaskView, revision: u64) -
         TaskState::Stopping => State::Stopping,
     };
 
-    let failure = problems::failure_of_task(views, task).map(|text| format!("It {}.", escape::line(text)));
+    let failure = match status.slot(report.slot) {
+        Some(slot @ SlotStatus { activity: Activity::Failing(Cause::CrashLoop(it) | Cause::Overdue(it)), .. })
+            if it.report.id == report.id =>
+        {
+            status.reason(slot)
+        }
+        _ => problems::failure_of_task(views, task).map(|text| escape::line(text)),
+    };
+    let failure = failure.map(|text| format!("It {text}."));
     shown::Task {
         id: Some(report.id),
         slot: report.slot,
         address: report.addresses.iter().next(),
         node: index.get(&task.node).copied(),
         state,
-        is_outdated: report.revision != revision,
+        is_outdated: !status.is_current(task),
         is_failing: failure.is_some(),
         since_ms: Some(report.since_ms),
         detail: tasks::error_of(views, task).or(failure).unwrap_or_default(),
     }
 }
 
-/// Describes a slot that has no live task. Returns `None` if the slot has completed.
-fn waiting_task(
-    views: &Views,
-    index: &NodeIndex,
-    reasons: &mut PendingReasons<'_>,
-    service: &Service,
-    slot: u32,
-) -> Option<shown::Task> {
-    let node = views.assignments.get(&(service.id, slot));
-    let state = match views.attempts.get(&(service.id, slot)) {
-        Some(past) if past.next == Next::Done => return None,
-        Some(past) if past.next == Next::GivenUp => State::GivenUp,
-        Some(past) if past.in_a_row > 0 && node.is_some() => State::Restarting,
+/// Describes a slot that has no live task.
+fn waiting_task(status: &ServiceStatus<'_>, index: &NodeIndex, slot: &SlotStatus<'_>) -> shown::Task {
+    let state = match slot.activity {
+        Activity::GivenUp(_) => State::GivenUp,
+        Activity::Failing(_) | Activity::Starting(Cause::Exited(_)) => State::Restarting,
         _ => State::Pending,
     };
 
-    Some(shown::Task {
+    shown::Task {
         id: None,
         address: None,
-        slot,
-        node: node.and_then(|id| index.get(id)).copied(),
+        slot: slot.number,
+        node: slot.node.and_then(|id| index.get(&id)).copied(),
         state,
         is_outdated: false,
         is_failing: false,
         since_ms: None,
-        detail: reasons.of(service, slot).unwrap_or_default(),
-    })
+        detail: status.reason(slot).unwrap_or_default(),
+    }
 }
 
 fn show_port(port: &Port) -> Option<String> {

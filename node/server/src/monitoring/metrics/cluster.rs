@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 
 use shoal_api::problems::ProblemKind;
 use shoal_api::status::Reserved;
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::runs::Outcome;
-use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_operations::backups::summary as backups;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::describe::{ca, tasks};
+use shoal_operations::describe::ca;
 use shoal_operations::problems;
+use shoal_operations::status::{self, ServiceStatus};
 
 use super::families::{Families, Value};
-use crate::shoal::status;
-use crate::swarm::services;
+use crate::shoal::status::agrees;
 
 /// A metric with one series for each service to which it applies.
-type PerService = (&'static str, &'static str, fn(&Views, &Service) -> Option<Value>);
+type PerService = (&'static str, &'static str, fn(&ServiceStatus<'_>) -> Option<Value>);
 
 pub(super) fn add(families: &mut Families, cluster: &ClusterAccess, views: &Views) {
     nodes(families, views);
@@ -47,7 +47,7 @@ pub(super) fn add(families: &mut Families, cluster: &ClusterAccess, views: &View
     }
 
     let family = families.gauge("backup_last_success_time_seconds", "Start time of the last complete backup, or 0.");
-    for schedule in backups::list(views, shoal_api::timestamp::now_ms()).schedules {
+    for schedule in backups::list(views, now_ms()).schedules {
         let labels = [("target", schedule.target.as_str()), ("volume", schedule.volume.as_deref().unwrap_or_default())];
         family.with(labels, Value::from_ms(schedule.last_success.map_or(0, |success| success.started_ms)));
     }
@@ -97,40 +97,36 @@ fn nodes(families: &mut Families, views: &Views) {
 
 fn services(families: &mut Families, views: &Views) {
     let metrics: [PerService; 8] = [
-        ("service_desired_tasks", "Tasks of a service that should be running.", |views, service| {
-            Some(tasks::numbers(views, service).len().into())
+        ("service_desired_tasks", "Tasks of a service that should be running.", |status| Some(status.wanted().into())),
+        ("service_running_tasks", "Tasks of a service that are running.", |status| Some(status.working().into())),
+        ("service_unplaced_tasks", "Tasks of a service for which no node is suitable.", |status| {
+            Some(status.slots.iter().chain(&status.without_node).filter(|slot| slot.is_unplaced()).count().into())
         }),
-        ("service_running_tasks", "Tasks of a service that are running.", |views, service| {
-            Some(services::running(views, service.id).into())
+        ("rollout_in_progress", "Whether an update or rollback is in progress.", |status| {
+            Some(status.views.verdict(&status.service.id).is_open().into())
         }),
-        ("service_unplaced_tasks", "Tasks of a service for which no node is suitable.", |views, service| {
-            let slots = tasks::numbers(views, service).into_iter();
-            Some(slots.filter(|slot| views.assignments.get(&(service.id, *slot)).is_none()).count().into())
+        ("rollout_paused", "Whether an update or rollback is paused.", |status| {
+            Some(status.views.verdict(&status.service.id).is_paused().into())
         }),
-        ("rollout_in_progress", "Whether an update or rollback is in progress.", |views, service| {
-            Some(views.verdict(&service.id).is_open().into())
+        ("rollout_rolled_back", "Whether the last update was rolled back automatically.", |status| {
+            Some(status.views.verdict(&status.service.id).is_back().into())
         }),
-        ("rollout_paused", "Whether an update or rollback is paused.", |views, service| {
-            Some(views.verdict(&service.id).is_paused().into())
-        }),
-        ("rollout_rolled_back", "Whether the last update was rolled back automatically.", |views, service| {
-            Some(views.verdict(&service.id).is_back().into())
-        }),
-        ("rollout_updated_tasks", "Tasks that a rollout in progress has replaced.", |views, service| {
-            let rollout = views.rollouts.get(&service.id).filter(|rollout| rollout.verdict.is_open())?;
+        ("rollout_updated_tasks", "Tasks that a rollout in progress has replaced.", |status| {
+            let rollout = status.views.rollouts.get(&status.service.id).filter(|rollout| rollout.verdict.is_open())?;
             Some(u64::from(rollout.arrived).into())
         }),
-        ("job_last_success_time_seconds", "End of the last successful run of a scheduled job.", |_, job| {
-            let mut ends = job.scheduled.as_ref()?.runs.recent.iter().filter_map(|run| run.end);
+        ("job_last_success_time_seconds", "End of the last successful run of a scheduled job.", |status| {
+            let mut ends = status.service.scheduled.as_ref()?.runs.recent.iter().filter_map(|run| run.end);
             Some(Value::from_ms(ends.find(|(outcome, _)| *outcome == Outcome::Succeeded)?.1))
         }),
     ];
 
+    let services: Vec<ServiceStatus<'_>> = status::all(views, now_ms()).collect();
     for (name, help, read) in metrics {
         let family = families.gauge(name, help);
-        for service in views.services.iter() {
-            if let Some(value) = read(views, service) {
-                family.with([("service", service.spec.name.as_str())], value);
+        for status in &services {
+            if let Some(value) = read(status) {
+                family.with([("service", status.service.spec.name.as_str())], value);
             }
         }
     }
@@ -147,7 +143,7 @@ fn convergence(families: &mut Families, cluster: &ClusterAccess, views: &Views) 
     let is_alone = !views.members.iter().any(|member| member.id != cluster.about.id && member.state.is_up());
     families
         .gauge("gossip_converged", "Whether the peer that this node last compared with had the same intent and plan.")
-        .set(newest.map_or(is_alone, |peer| status::agrees(views, peer)));
+        .set(newest.map_or(is_alone, |peer| agrees(views, peer)));
     families
         .gauge("gossip_peer_missing_writes", "Writes that this node had and that peer lacked.")
         .set(newest.map_or(0, |peer| peer.behind));
