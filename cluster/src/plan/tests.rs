@@ -81,7 +81,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         https_ms: Default::default(),
         reserved_before: None,
         kept_secrets: Default::default(),
-        keeps_restrictions: false,
+        keeps_restrictions: None,
         changes: Default::default(),
         spec,
     }

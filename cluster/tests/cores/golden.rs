@@ -39,6 +39,7 @@ use shoal_cluster::intent::model::service::container::{
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::restrictions::Attachments;
 use shoal_cluster::intent::model::service::volume_template::{Part as NamePart, VolumeTemplate};
 use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::stored::StoredService;
@@ -207,7 +208,7 @@ impl IntoService for ServiceSpec {
             https_ms: Default::default(),
             reserved_before: None,
             kept_secrets: Default::default(),
-            keeps_restrictions: false,
+            keeps_restrictions: None,
             changes: Default::default(),
             spec: self,
         }
@@ -382,7 +383,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {
-    let restricted = Service { keeps_restrictions: true, ..service() };
+    let restricted = Service { keeps_restrictions: Some(Attachments::KeepInternal), ..service() };
     vec![(
         "value keeps restrictions",
         extension::encode(&stored(&restricted)).split_off(wire::encode(&stored(&restricted)).len()),

@@ -77,7 +77,7 @@ pub(super) fn insert(
         changes: Changes::default(),
         reserved_before: None,
         kept_secrets: BTreeSet::new(),
-        keeps_restrictions: false,
+        keeps_restrictions: None,
         spec,
     };
     write(ctx, service)
@@ -164,8 +164,8 @@ pub(super) fn rollback(
     check_understood(ctx, &Key::service(&name))?;
 
     let outcome = ctx.intent.outcome(current);
-    let Some(Rollback { version, spec, restrictions }) = current.rollback(to, outcome, ctx.intent.canary(current))
-    else {
+    let rollback = current.rollback(to, outcome, ctx.intent.canary(current), ctx.intent.networks());
+    let Some(Rollback { version, spec, restrictions }) = rollback else {
         return Err(CommandError::NotKept { name, version: to });
     };
 
@@ -286,7 +286,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, mut spec: ServiceSp
         https_ms: https::claimed_since(ctx, Some(current), &spec),
         reserved_before: reservations::before(ctx, current, &spec),
         kept_secrets: BTreeSet::new(),
-        keeps_restrictions: false,
+        keeps_restrictions: None,
         changes,
         spec,
     }
@@ -334,7 +334,7 @@ fn next_history(ctx: &Context, current: &Service, spec: &ServiceSpec, starts_upd
     let ended = outcome.ended();
     let is_repeated = match current.failed_update() {
         // A rollback that keeps secrets or restrictions has added a version, so the history may exceed its limits.
-        Some(_) if !current.kept_secrets.is_empty() || current.keeps_restrictions => false,
+        Some(_) if !current.kept_secrets.is_empty() || current.keeps_restrictions.is_some() => false,
         Some(failed) => spec.has_settings_of(&failed.spec),
         None => spec.has_settings_of(&current.spec),
     };
@@ -392,7 +392,11 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
 
     reservations::check(ctx, &service)?;
     service.kept_secrets = kept_secrets(ctx, &service);
-    service.keeps_restrictions = ctx.intent.format() >= FORMAT_WITH_RESTRICTIONS && service.is_narrower_than_base();
+    service.keeps_restrictions = if ctx.intent.format() >= FORMAT_WITH_RESTRICTIONS {
+        service.restrictions_beyond_base(ctx.intent.networks())
+    } else {
+        None
+    };
     record_user(ctx, &mut service);
     while !service.changes.is_empty() && is_too_large(&service) {
         service.changes.drop_oldest();

@@ -31,7 +31,8 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
     let stored = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
     let changes = stored.into_iter().map(|undo| decryptor.undo(&undo).unwrap_or(undo)).collect();
     let specs: Vec<_> = ctx.intent.services().map(|service| decryptor.spec(service.spec.clone())).collect();
-    let StackRollback { changes, .. } = StackRollback::new(changes, specs.iter(), ctx.intent.data(DataKind::Secret));
+    let secrets = ctx.intent.data(DataKind::Secret);
+    let StackRollback { changes, .. } = StackRollback::new(changes, specs.iter(), secrets, ctx.intent.networks());
     let rehearsed = ctx.rehearse(|ctx| undo_all(ctx, &changes));
     rehearsed.map_err(|error| match error {
         CommandError::Version(changed @ VersionError::ChangedSince { .. }) => changed,

@@ -11,9 +11,9 @@ use alloc::vec::Vec;
 use super::canary::{self, Canary, Phase};
 use super::contents::Pin;
 use super::history::{Ended, Kept};
-use super::object::Encrypted;
+use super::object::{Encrypted, NetworkSpec, Objects};
 use super::service::https::HTTPS_LABEL;
-use super::service::restrictions::Restrictions;
+use super::service::restrictions::{Attachments, Restrictions};
 use super::service::{PARTITION_LABEL, PlacementSpec, REBALANCE_LABEL, Service, ServiceSpec, TaskSpec};
 use super::update::{Outcome, Verdict};
 use crate::id::ObjectId;
@@ -97,7 +97,7 @@ impl Service {
             rollout: None,
             history: self.history[position + 1..].to_vec(),
             kept_secrets: BTreeSet::new(),
-            keeps_restrictions: false,
+            keeps_restrictions: None,
             ..self.clone()
         };
         then.base().is_some().then(|| then.last_working(Verdict::Progressing.into()).into_owned())
@@ -140,36 +140,48 @@ impl Service {
     }
 
     /// Returns the result of `service rollback`: its [target](Self::rollback_target) with the restrictions that stay.
-    pub fn rollback(&self, to: Option<u64>, outcome: Outcome, canary: Option<Canary>) -> Option<Rollback> {
+    pub fn rollback(
+        &self,
+        to: Option<u64>,
+        outcome: Outcome,
+        canary: Option<Canary>,
+        networks: &Objects<NetworkSpec>,
+    ) -> Option<Rollback> {
         let Kept { version, mut spec, .. } = self.rollback_target(to, outcome, canary)?;
-        let restrictions = spec.keep_restrictions(&self.spec, &[]);
+        let attachments = Attachments::of(&spec, &self.spec, networks);
+        let restrictions = spec.keep_restrictions(&self.spec, &[], attachments);
         Some(Rollback { version, spec, restrictions })
     }
 
-    /// Returns `true` if the current spec has a restriction that its base lacks.
-    pub(crate) fn is_narrower_than_base(&self) -> bool {
-        self.base().is_some_and(|base| self.restrict_base(&mut base.spec.clone(), &self.spec).is_some())
+    /// Returns the value of [`Self::keeps_restrictions`] for a service that is about to be written.
+    pub(crate) fn restrictions_beyond_base(&self, networks: &Objects<NetworkSpec>) -> Option<Attachments> {
+        let base = &self.base()?.spec;
+        let attachments = Attachments::of(base, &self.spec, networks);
+        self.restrict_base(&mut base.clone(), &self.spec, attachments)?;
+        Some(attachments)
     }
 
     /// Returns the restrictions of a failed update that its automatic rollback has kept.
     pub fn kept_restrictions(&self) -> Option<Restrictions> {
-        if !self.keeps_restrictions {
-            return None;
-        }
-
+        let attachments = self.keeps_restrictions?;
         let failed = self.failed_update()?;
         let base = self.base()?;
         let original = self.history.iter().rfind(|kept| kept.version == base.version)?;
-        self.restrict_base(&mut original.spec.clone(), &failed.spec)
+        self.restrict_base(&mut original.spec.clone(), &failed.spec, attachments)
     }
 
     /// Gives the spec of the base the restrictions of the update.
-    fn restrict_base(&self, base: &mut ServiceSpec, update: &ServiceSpec) -> Option<Restrictions> {
+    fn restrict_base(
+        &self,
+        base: &mut ServiceSpec,
+        update: &ServiceSpec,
+        attachments: Attachments,
+    ) -> Option<Restrictions> {
         // Routes that survive the rollback need their protection too.
         if self.changes.is_label_set_alone(HTTPS_LABEL) {
             base.labels.extend(update.labels.get(HTTPS_LABEL).map(|routes| (HTTPS_LABEL.into(), routes.clone())));
         }
-        base.keep_restrictions(update, &[])
+        base.keep_restrictions(update, &[], attachments)
     }
 
     /// Returns `true` if the tasks of a revision have worked, in the current version or in an earlier version.
@@ -274,7 +286,7 @@ impl Service {
     /// The original base stays in the history, because it describes the tasks that the update never reached.
     fn add_adapted_base(&mut self) {
         let Some(position) = self.history.iter().position(|kept| kept.ended == Ended::Completed) else { return };
-        if self.kept_secrets.is_empty() && !self.keeps_restrictions {
+        if self.kept_secrets.is_empty() && self.keeps_restrictions.is_none() {
             return;
         }
 
@@ -283,9 +295,9 @@ impl Service {
             self.copy_contents(&self.spec.task, &self.kept_secrets, &mut base.spec);
             base.revision = base.spec.task.revision();
         }
-        if self.keeps_restrictions {
+        if let Some(attachments) = self.keeps_restrictions {
             let mut narrowed = base.spec.clone();
-            self.restrict_base(&mut narrowed, &self.spec);
+            self.restrict_base(&mut narrowed, &self.spec, attachments);
             // The next write stores this spec, and no node accepts a history with a spec that is too large.
             if narrowed.check().is_ok() {
                 base.spec = narrowed;

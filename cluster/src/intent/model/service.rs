@@ -103,8 +103,9 @@ pub struct Service {
     /// The secrets that an operator has replaced since the base, and that keep their contents in an automatic
     /// rollback.
     pub kept_secrets: BTreeSet<ObjectId>,
-    /// Whether an automatic rollback keeps the [restrictions](ServiceSpec::keep_restrictions) that the base lacks.
-    pub keeps_restrictions: bool,
+    /// Set if an automatic rollback keeps [restrictions](ServiceSpec::keep_restrictions) that the base lacks. The
+    /// writer decides about the networks, because other nodes may not know yet which of them are internal.
+    pub keeps_restrictions: Option<restrictions::Attachments>,
     pub spec: ServiceSpec,
 }
 

@@ -201,7 +201,7 @@ impl TryFrom<Packed> for StoredService {
             https_ms: Default::default(),
             reserved_before: None,
             kept_secrets: Default::default(),
-            keeps_restrictions: false,
+            keeps_restrictions: None,
             changes: Default::default(),
             spec,
         };

@@ -2,9 +2,10 @@
 
 use std::assert_matches;
 
+use shoal_cluster::intent::model::object::NetworkSpec;
 use shoal_cluster::intent::model::service::clients::ALLOW_LABEL;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
-use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
 
 use super::*;
 
@@ -117,4 +118,62 @@ fn stack_rollback_does_not_readmit_a_removed_user() {
     roll_back_stack(&mut world, 2).unwrap();
     let contents = world.core(0).intent().encrypted().open(&id, &node_id(0), &HashSigner::Manager).unwrap();
     assert_eq!(contents.0, users("ada").0);
+}
+
+/// Returns a cluster in which release 1 is on the network `front`, and which has the internal network `vault`.
+fn with_networks() -> World {
+    let mut world = started(World::settled(1), &[]);
+    for (number, name, internal) in [(7, "front", false), (8, "vault", true)] {
+        let new = NewObject { id: ObjectId([number; 16]), name: ObjectName::new(name).unwrap(), labels: labels(&[]) };
+        world.apply(0, Command::CreateNetwork { new, spec: NetworkSpec { internal, ..Default::default() } }).unwrap();
+    }
+    update(&mut world, |spec| spec.networks = attached(&["front"]));
+    world
+}
+
+fn attached(names: &[&str]) -> Vec<Attachment> {
+    names.iter().map(|name| Attachment::new(ObjectName::new(name).unwrap(), Vec::new())).collect()
+}
+
+#[test]
+fn no_rollback_restores_outbound_access() {
+    let rollbacks: [fn(&mut World); 3] = [
+        |world| fail_release(world, 2),
+        |world| {
+            world.run(MINUTE);
+            roll_back(world, None);
+        },
+        |world| {
+            world.run(MINUTE);
+            roll_back_stack(world, 2).unwrap();
+        },
+    ];
+    for rollback in rollbacks {
+        for (update, expected) in [(&["vault"][..], "vault"), (&["front", "vault"], "front")] {
+            let mut world = with_networks();
+            deploy(&mut world, 2, ServiceSpec { networks: attached(update), ..web(2, FailureAction::Rollback, &[]) });
+            rollback(&mut world);
+            world.run(MINUTE);
+            assert_eq!(world.only_service(0).spec.networks, attached(&[expected]));
+            assert_eq!(world.releases(), [1; 3]);
+        }
+    }
+}
+
+#[test]
+fn stack_rollback_keeps_the_clients_of_an_isolated_service_connected() {
+    let mut world = with_networks();
+    let name = spec("db", 1).name;
+    let db = ServiceSpec { name: name.clone(), networks: attached(&["front"]), ..web(1, FailureAction::Pause, &[]) };
+    world.apply(0, Command::CreateService(db)).unwrap();
+
+    for (name, networks) in [(name.as_str(), &["vault"][..]), ("web", &["front", "vault"])] {
+        let service = world.core(0).intent().services().find(|service| service.spec.name.as_str() == name).unwrap();
+        let spec = ServiceSpec { networks: attached(networks), ..service.spec.clone() };
+        let command = Command::DeployService { id: service.id, version: service.index, spec };
+        within(&mut world, 2, command);
+    }
+
+    roll_back_stack(&mut world, 2).unwrap();
+    assert!(world.core(0).intent().services().all(|service| service.spec.networks.contains(&attached(&["vault"])[0])));
 }

@@ -45,7 +45,7 @@ pub fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         https_ms: Default::default(),
         reserved_before: None,
         kept_secrets: Default::default(),
-        keeps_restrictions: false,
+        keeps_restrictions: None,
         changes: Default::default(),
         spec,
     }

@@ -9,6 +9,7 @@ use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, S
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
+use shoal_cluster::intent::model::service::restrictions::Attachments;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::plan::ports::{CHOSEN_COUNT, CHOSEN_FIRST};
@@ -279,17 +280,18 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
 
     let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
     targets.try_for_each(|mut kept| {
-        kept.spec.keep_restrictions(&service.spec, &[]);
+        let attachments = Attachments::of(&kept.spec, &service.spec, &ownership.views.networks);
+        kept.spec.keep_restrictions(&service.spec, &[], attachments);
         check_spec(ownership, Some(service), &kept.spec)
     })
 }
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
-    let Views { deployments, encrypted, services, secrets, .. } = ownership.views;
+    let Views { deployments, encrypted, services, secrets, networks, .. } = ownership.views;
     let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
     let in_force = services.iter().map(|service| &service.spec);
-    let StackRollback { changes, .. } = StackRollback::new(changes, in_force, secrets);
+    let StackRollback { changes, .. } = StackRollback::new(changes, in_force, secrets, networks);
 
     // The services can refer to objects that the same rollback restores.
     let mut views = ownership.views.clone();

@@ -5,6 +5,7 @@ use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::object::{DataKind, Network, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::network::{Attachment, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::restrictions::Attachments;
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
@@ -146,7 +147,8 @@ fn updates_and_rollbacks_gain_no_privileges() {
     }
     for (index, &change) in FIXED.iter().chain(HOST).enumerate() {
         // A rollback does not bring back a closed port or the trust in deploy keys.
-        let is_dropped = spec("shop", &[change]).keep_restrictions(&spec("shop", &[]), &[]).is_some();
+        let is_dropped =
+            spec("shop", &[change]).keep_restrictions(&spec("shop", &[]), &[], Attachments::Restore).is_some();
         assert!(!may_update(&[], &[change]) && may_roll_back_to(change) == is_dropped, "privilege {index}");
     }
 }

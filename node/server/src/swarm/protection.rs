@@ -12,7 +12,7 @@ use crate::http::error::ApiError;
 /// Names the restrictions that a rollback is about to keep.
 pub(super) fn kept_by_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Option<String> {
     let canary = views.rollouts.get(id).and_then(|rollout| rollout.canary);
-    let rollback = views.service(id)?.rollback(to, views.outcome(id), canary)?;
+    let rollback = views.service(id)?.rollback(to, views.outcome(id), canary, &views.networks)?;
     Some(rollback.restrictions?.to_string())
 }
 
@@ -34,17 +34,17 @@ pub(super) fn keep_addresses(
 pub(super) fn check_rollback(views: &Views, id: &ServiceId, to: Option<u64>) -> Result<(), ApiError> {
     let Some(service) = views.service(id) else { return Ok(()) };
     let Some(target) = views.rollback_target(service, to) else { return Ok(()) };
-    check_return(&target.spec, &service.spec)
+    check_return(views, &target.spec, &service.spec)
 }
 
 /// Rejects a return to an earlier spec on the host network, where the current restrictions would not apply.
-pub(super) fn check_return(earlier: &ServiceSpec, current: &ServiceSpec) -> Result<(), ApiError> {
-    if !earlier.escapes_restrictions_of(current) {
+pub(super) fn check_return(views: &Views, earlier: &ServiceSpec, current: &ServiceSpec) -> Result<(), ApiError> {
+    if !earlier.escapes_restrictions_of(current, &views.networks) {
         return Ok(());
     }
     Err(ApiError::Conflict(format!(
-        "the rollback would return service {} to the host network, where its port addresses and shoal.allow do not \
-         apply: to admit all clients, deploy the earlier settings as an update",
+        "the rollback would return service {} to the host network, where its port addresses, internal networks and \
+         shoal.allow do not apply: to admit all clients, deploy the earlier settings as an update",
         current.name
     )))
 }
@@ -53,12 +53,12 @@ pub(super) fn check_return(earlier: &ServiceSpec, current: &ServiceSpec) -> Resu
 pub(crate) fn check_update(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
     let Some(service) = views.services.named(spec.name.as_str()) else { return Ok(()) };
     let rolls_back = spec.update.failure_action == FailureAction::Rollback || spec.labels.contains_key(CANARY_LABEL);
-    if !rolls_back || !service.spec.escapes_restrictions_of(spec) {
+    if !rolls_back || !service.spec.escapes_restrictions_of(spec, &views.networks) {
         return Ok(());
     }
     Err(ApiError::Conflict(format!(
-        "an automatic rollback would return service {} to the host network, where its port addresses and shoal.allow \
-         do not apply: make this update with the failure action pause, and without a canary",
+        "an automatic rollback would return service {} to the host network, where its port addresses, internal \
+         networks and shoal.allow do not apply: make this update with the failure action pause, and without a canary",
         spec.name
     )))
 }

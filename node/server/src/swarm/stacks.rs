@@ -97,7 +97,7 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let reversible =
         views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
     let in_force = views.services.iter().map(|service| &service.spec);
-    let rollback = StackRollback::new(reversible, in_force, &views.secrets);
+    let rollback = StackRollback::new(reversible, in_force, &views.secrets, &views.networks);
 
     let mut warnings = replaced_since(views, &changes);
     warnings.extend(rollback.restrictions.iter().map(ToString::to_string));
@@ -177,7 +177,7 @@ fn service_step(views: &Views, undo: &Undo, name: &Name) -> Result<RollbackStep,
     let states: Vec<TaskState> = tasks.iter().map(|task| task.report.outcome()).collect();
     let reversal = undo.reversal(current, TaskState::have_completed(&states));
     if let (Reversal::Update(earlier), Some(current)) = (&reversal, current) {
-        super::protection::check_return(earlier, current)?;
+        super::protection::check_return(views, earlier, current)?;
     }
     let runs_tasks = matches!(&reversal, Reversal::Create(spec) | Reversal::Update(spec) if !spec.mode.is_job());
 

@@ -1,12 +1,12 @@
 //! Works out what the rollback of a deployment restores, without widening the access to any service.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use super::{Deployed, Replaced, Reversal, Undo};
-use crate::intent::model::object::{DataSpec, ObjectName, Objects};
+use crate::intent::model::object::{DataSpec, NetworkSpec, ObjectName, Objects};
 use crate::intent::model::service::ServiceSpec;
-use crate::intent::model::service::restrictions::Restrictions;
+use crate::intent::model::service::restrictions::{Attachments, Restrictions};
 
 /// The effect of `stack rollback`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,6 +25,7 @@ impl StackRollback {
         mut changes: Vec<Undo>,
         in_force: impl Iterator<Item = &'a ServiceSpec>,
         secrets: &Objects<DataSpec>,
+        networks: &Objects<NetworkSpec>,
     ) -> Self {
         let specs: BTreeMap<_, _> = in_force.map(|spec| (spec.name.clone(), spec)).collect();
 
@@ -40,35 +41,64 @@ impl StackRollback {
         let deployed = changes.iter().filter_map(|undo| specs.get(undo.change.service()?));
         let deployed: Vec<&ServiceSpec> = deployed.copied().collect();
 
+        let mut isolating = BTreeSet::new();
+        for undo in &changes {
+            if let Deployed::UpdatedService(before) = &undo.change
+                && let Some(current) = undo.change.service().and_then(|name| specs.get(name))
+                && Attachments::of(&before.revert(current), current, networks) == Attachments::KeepInternal
+            {
+                isolating.extend(current.networks.iter().map(|attachment| &attachment.network));
+            }
+        }
+
+        let stack = Stack { deployed, networks, isolating };
         let mut restrictions = Vec::new();
         for undo in &mut changes {
             let current = undo.change.service().and_then(|name| specs.get(name));
-            restrictions.extend(keep_restrictions(undo, current.copied(), &deployed));
+            restrictions.extend(keep_restrictions(undo, current.copied(), &stack));
         }
         Self { changes, restrictions, passwords }
     }
 }
 
+/// The surroundings of the services that are rolled back.
+struct Stack<'a> {
+    /// The current specs of the services that the deployment has written.
+    deployed: Vec<&'a ServiceSpec>,
+    networks: &'a Objects<NetworkSpec>,
+    /// The internal networks on which some of these services stay.
+    isolating: BTreeSet<&'a ObjectName>,
+}
+
 /// Changes a record so that undoing it keeps the restrictions of its service.
-fn keep_restrictions(
-    undo: &mut Undo,
-    current: Option<&ServiceSpec>,
-    deployed: &[&ServiceSpec],
-) -> Option<Restrictions> {
+fn keep_restrictions(undo: &mut Undo, current: Option<&ServiceSpec>, stack: &Stack<'_>) -> Option<Restrictions> {
+    let Stack { deployed, networks, isolating } = stack;
     match (undo.reversal(current, false), &undo.change, current) {
         // A later change of a restriction is no obstacle if the rollback keeps it.
         (Reversal::Update(_) | Reversal::ChangedSince, Deployed::UpdatedService(before), Some(current)) => {
-            let mut spec = before.revert(current);
-            let kept = spec.keep_restrictions(current, deployed)?;
-            undo.change = Deployed::UpdatedService(Replaced::new(spec, Some(current)));
-            Some(kept)
+            let earlier = before.revert(current);
+            let mut spec = earlier.clone();
+            let kept = spec.keep_restrictions(current, deployed, Attachments::of(&earlier, current, networks));
+
+            // An application must still reach a database that stays on an internal network.
+            for attachment in current.networks.iter().filter(|attachment| isolating.contains(&attachment.network)) {
+                let can_join = !spec.networks.is_empty() && !spec.task.container.host_network;
+                if can_join && spec.networks.iter().all(|own| own.network != attachment.network) {
+                    spec.networks.push(attachment.clone());
+                }
+            }
+
+            if spec != earlier {
+                undo.change = Deployed::UpdatedService(Replaced::new(spec, Some(current)));
+            }
+            kept
         }
         // A pruned service returns as it was, but a port that its successor has limited stays limited.
         (Reversal::Create(mut spec), ..) => {
             let mut unclaimed = spec.clone();
             let ports = deployed.iter().flat_map(|spec| &spec.endpoint.ports);
             unclaimed.endpoint.ports.retain(|own| ports.clone().all(|port| port.outside() != own.outside()));
-            let kept = spec.keep_restrictions(&unclaimed, deployed)?;
+            let kept = spec.keep_restrictions(&unclaimed, deployed, Attachments::Restore)?;
             undo.change = Deployed::RemovedService(Replaced::new(spec, None));
             Some(kept)
         }

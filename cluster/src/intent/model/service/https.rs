@@ -53,6 +53,19 @@ impl Route {
     pub fn is_wildcard(&self) -> bool {
         self.host.starts_with("*.")
     }
+
+    /// Returns `true` if this route matches every request that `other` matches.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        let parent = other.host.split_once('.').map(|(_, parent)| parent);
+        let has_host = self.host == other.host || (self.is_wildcard() && self.host.strip_prefix("*.") == parent);
+        has_host && other.path.strip_prefix(&self.path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}{}", self.port, if self.h2c { "/h2c" } else { "" })
+    }
 }
 
 impl fmt::Display for Route {

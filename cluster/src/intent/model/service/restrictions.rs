@@ -2,17 +2,22 @@
 //!
 //! See `docs/internals/rollouts.md#restrictions`.
 
+mod routes;
+
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 use core::net::{IpAddr, SocketAddr};
 
+use serde::{Deserialize, Serialize};
+
+use crate::intent::model::object::{NetworkSpec, ObjectName, Objects};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::clients::{self, ALLOW_LABEL, DEPLOY_KEYS_LABEL, TRUSTED_PROXIES_LABEL};
-use crate::intent::model::service::https::HTTPS_LABEL;
 use crate::intent::model::service::https::options::{BASIC_AUTH_LABEL, PROXY_PROTOCOL_LABEL};
+use crate::intent::model::service::https::{HTTPS_LABEL, Route};
 use crate::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
 use crate::name::Name;
 
@@ -35,6 +40,25 @@ enum Restriction {
     Closed(Port),
     /// The label does not get the value `wider`. `None` stands for a missing label.
     Label { key: &'static str, kept: Option<String>, wider: Option<String> },
+    /// The routes are not served again. `wider` is the label that lists them.
+    Routes { closed: Vec<Route>, wider: String },
+    /// The service stays on its internal networks, and does not join the networks in `wider`.
+    Isolated { kept: Vec<ObjectName>, wider: Vec<ObjectName> },
+}
+
+/// What a rollback does with the networks of a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Attachments {
+    #[default]
+    Restore,
+    /// The service has only internal networks, and the earlier networks would give it outbound access.
+    KeepInternal,
+}
+
+impl Attachments {
+    pub fn of(earlier: &ServiceSpec, current: &ServiceSpec, networks: &Objects<NetworkSpec>) -> Self {
+        if current.is_isolated(networks) && !earlier.is_isolated(networks) { Self::KeepInternal } else { Self::Restore }
+    }
 }
 
 /// The restrictions that a service keeps. The text names them, and the command that lifts them.
@@ -48,9 +72,18 @@ impl ServiceSpec {
     /// Turns an earlier spec into the spec that a rollback from `current` restores. Every rollback comes through here.
     ///
     /// `others` are the current specs of the services that are rolled back together with this service.
-    pub fn keep_restrictions(&mut self, current: &Self, others: &[&Self]) -> Option<Restrictions> {
-        // The ports come first, because a label is only kept while it has something to protect.
+    pub fn keep_restrictions(
+        &mut self,
+        current: &Self,
+        others: &[&Self],
+        attachments: Attachments,
+    ) -> Option<Restrictions> {
+        // Ports and routes come first, because a label is only kept while it has something to protect.
         let mut kept = self.keep_ports(current, others);
+        kept.extend(routes::keep(self, current, others));
+        if attachments == Attachments::KeepInternal {
+            kept.extend(self.keep_networks(current));
+        }
 
         // A port or a route that returns from another service brings its protection along.
         for other in others.iter().filter(|other| other.name != current.name) {
@@ -69,10 +102,11 @@ impl ServiceSpec {
         self.restrictions(kept)
     }
 
-    /// Returns `true` if a return from `current` to this spec would escape an address or an allow list, which cannot
-    /// be kept on the host network.
-    pub fn escapes_restrictions_of(&self, current: &Self) -> bool {
+    /// Returns `true` if a return from `current` to this spec would escape an address, an allow list or an internal
+    /// network, which cannot be kept on the host network.
+    pub fn escapes_restrictions_of(&self, current: &Self, networks: &Objects<NetworkSpec>) -> bool {
         let is_restricted = current.labels.contains_key(ALLOW_LABEL)
+            || current.is_isolated(networks)
             || current.endpoint.ports.iter().any(|port| port.address().is_some());
         self.task.container.host_network && !current.task.container.host_network && is_restricted
     }
@@ -92,6 +126,24 @@ impl ServiceSpec {
             }
         }
         self.restrictions(kept)
+    }
+
+    /// Returns `true` if the tasks have no outbound access. Without attachments, they use the default network.
+    fn is_isolated(&self, networks: &Objects<NetworkSpec>) -> bool {
+        let mut attached = self.networks.iter().map(|attachment| networks.get(&attachment.network));
+        !self.networks.is_empty() && attached.all(|network| network.is_some_and(|network| network.spec.internal))
+    }
+
+    fn keep_networks(&mut self, current: &Self) -> Option<Restriction> {
+        if self.task.container.host_network || self.networks == current.networks {
+            return None;
+        }
+
+        let earlier = core::mem::replace(&mut self.networks, current.networks.clone());
+        Some(Restriction::Isolated {
+            kept: current.networks.iter().map(|attachment| attachment.network.clone()).collect(),
+            wider: earlier.into_iter().map(|attachment| attachment.network).collect(),
+        })
     }
 
     fn shares_port_with(&self, other: &Self) -> bool {
@@ -252,6 +304,11 @@ impl Restriction {
             Self::Closed(port) => format!("port {}/{} closed", port.published, protocol_word(port)),
             Self::Label { key, kept: Some(value), .. } => format!("{key}={value:.200}"),
             Self::Label { key, kept: None, .. } => format!("{key} unset"),
+            Self::Routes { closed, .. } => {
+                let routes: Vec<String> = closed.iter().take(NAMED_MAX).map(Route::to_string).collect();
+                format!("{} closed", routes.join(" and "))
+            }
+            Self::Isolated { .. } => "only internal networks".into(),
         }
     }
 
@@ -267,6 +324,12 @@ impl Restriction {
             Self::Closed(port) => format!("--publish-add {}", publish_value(port)),
             Self::Label { key, wider: Some(value), .. } => format!("--label-add '{key}={value}'"),
             Self::Label { key, wider: None, .. } => format!("--label-rm {key}"),
+            Self::Routes { wider, .. } => format!("--label-add '{HTTPS_LABEL}={wider}'"),
+            Self::Isolated { kept, wider } => {
+                let left = kept.iter().filter(|name| !wider.contains(name)).map(|name| format!("--network-rm {name}"));
+                let joined = wider.iter().filter(|name| !kept.contains(name));
+                Vec::from_iter(left.chain(joined.map(|name| format!("--network-add {name}")))).join(" ")
+            }
         }
     }
 }

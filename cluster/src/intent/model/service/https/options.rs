@@ -71,6 +71,12 @@ impl ServiceSpec {
         Options::parse(&self.labels, &self.https_routes().unwrap_or_default())
     }
 
+    /// Removes the options that do not fit the routes, such as a redirect to a host that has no route.
+    pub(crate) fn remove_invalid_https_options(&mut self) {
+        let routes = self.https_routes().unwrap_or_default();
+        self.labels.retain(|name, value| Options::default().set(name, value, &routes).is_ok());
+    }
+
     /// Returns the secret that [`BASIC_AUTH_LABEL`] names. A secret of the service's own stack is preferred.
     pub fn password_secret<'a>(&self, secrets: &'a Objects<DataSpec>) -> Option<&'a Data> {
         let name = self.labels.get(BASIC_AUTH_LABEL)?;

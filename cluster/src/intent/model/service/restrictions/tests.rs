@@ -35,7 +35,7 @@ fn check_rollbacks(common: &str, cases: &[[&str; 3]]) {
     for case in cases {
         let [current, earlier, expected] = case.map(|words| spec(&format!("{common} {words}")));
         let mut restored = earlier.clone();
-        let kept = restored.keep_restrictions(&current, &[]);
+        let kept = restored.keep_restrictions(&current, &[], Attachments::Restore);
         assert_eq!(restored, expected, "{case:?}");
         assert_eq!(kept.is_some(), restored != earlier, "{case:?}");
     }
@@ -79,20 +79,37 @@ fn rollback_keeps_the_narrower_labels() {
     ];
     check_rollbacks("https=a.test:80", &cases);
 
-    let routed = "https=a.test:80 https.proxy-protocol=10.0.0.1";
-    check_rollbacks("", &[["https=a.test:80 https.basic-auth=staff allow=10.0.0.1", "", ""], ["", routed, routed]]);
+    check_rollbacks("", &[["https=a.test:80 https.basic-auth=staff allow=10.0.0.1", "", ""]]);
+}
+
+#[test]
+fn rollback_keeps_a_removed_route_closed() {
+    let cases = [
+        ["", "https=a.test:80 https.basic-auth=staff", "https.basic-auth=staff"],
+        ["https=a.test:81", "https=a.test:80/h2c,b.test:80", "https=a.test:80/h2c"],
+        ["https=a.test:80", "https=a.test:80,b.test:80 https.redirect=b.test", "https=a.test:80"],
+        ["https=a.test/public:81", "https=a.test:80", "https=a.test/public:80"],
+        ["https=www.a.test:80", "https=*.a.test:80", "https=www.a.test:80"],
+        ["8080:80@127.0.0.1", "https=a.test:80", ""],
+        // These updates have widened or replaced the route.
+        ["https=a.test:80", "https=a.test/public:80", "https=a.test/public:80"],
+        ["https=a.test:80,c.test:80", "https=a.test:80,b.test:80", "https=a.test:80,b.test:80"],
+        ["https=b.test:81", "https=a.test:80", "https=a.test:80"],
+        ["8080:80", "https=a.test:80", "https=a.test:80"],
+    ];
+    check_rollbacks("", &cases);
 }
 
 #[test]
 fn port_or_route_of_another_service_keeps_its_protection() {
     for [other, earlier, expected] in [
         ["80:81 allow=10.0.0.1", "80:80", "80:80 allow=10.0.0.1"],
-        ["90:90 allow=10.0.0.1", "https=a.test:80", "https=a.test:80"],
+        ["90:90 allow=10.0.0.1", "https=a.test:80", ""],
         ["https=a.test:81 https.basic-auth=staff", "https=a.test:80", "https=a.test:80 https.basic-auth=staff"],
     ] {
         let other = ServiceSpec { name: Name::new("proxy").unwrap(), ..spec(other) };
         let mut restored = spec(earlier);
-        restored.keep_restrictions(&spec(""), &[&other]);
+        restored.keep_restrictions(&spec(""), &[&other], Attachments::Restore);
         assert_eq!(restored, spec(expected));
     }
 }
@@ -102,7 +119,7 @@ fn host_network_escapes_addresses_and_allow_lists() {
     let mut earlier = spec("");
     earlier.task.container.host_network = true;
     for (current, escapes) in [("80:80@127.0.0.1", true), ("80:80 allow=10.0.0.1", true), ("80:80", false)] {
-        assert_eq!(earlier.escapes_restrictions_of(&spec(current)), escapes, "{current}");
+        assert_eq!(earlier.escapes_restrictions_of(&spec(current), &Objects::default()), escapes, "{current}");
     }
 }
 
@@ -126,7 +143,7 @@ fn client_without_addresses_never_clears_one() {
 
 #[test]
 fn message_names_the_command_that_lifts_the_restrictions() {
-    let kept = spec("80:80 81:81").keep_restrictions(&spec("80:80@::1 allow=::1"), &[]).unwrap();
+    let kept = spec("80:80 81:81").keep_restrictions(&spec("80:80@::1 allow=::1"), &[], Attachments::Restore).unwrap();
     assert_eq!(
         kept.to_string(),
         "service web keeps port 80/tcp on ::1, port 81/tcp closed, shoal.allow=::1: to admit more clients, run `shoal \
@@ -159,9 +176,9 @@ proptest! {
         let is_exchanged =
             earlier.endpoint.ports.iter().all(|old| current.endpoint.ports.iter().all(|new| !is_related(old, new)));
         let mut restored = earlier;
-        restored.keep_restrictions(&current, &[]);
+        restored.keep_restrictions(&current, &[], Attachments::Restore);
         prop_assert_eq!(restored.check(), Ok(()));
-        prop_assert_eq!(restored.clone().keep_restrictions(&current, &[]), None);
+        prop_assert_eq!(restored.clone().keep_restrictions(&current, &[], Attachments::Restore), None);
 
         let clients = [[10, 0, 0, 9], [10, 0, 0, 8], [192, 0, 2, 9], [192, 0, 2, 8]].map(IpAddr::from);
         let hosts = [[10, 0, 0, 1], [10, 0, 0, 2], [192, 0, 2, 1]].map(IpAddr::from);
