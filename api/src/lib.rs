@@ -21,6 +21,7 @@ pub mod network_options;
 pub mod paths;
 pub mod pattern;
 pub mod plan_table;
+pub mod preview;
 pub mod problems;
 pub mod release;
 pub mod requests;

@@ -21,7 +21,7 @@ pub(crate) mod standing;
 pub(crate) mod tasks;
 pub(crate) mod trust;
 pub(crate) mod upgrade;
-mod verdicts;
+pub(crate) mod verdicts;
 pub(crate) mod volumes;
 
 pub(crate) use self::context::Context;

@@ -38,6 +38,7 @@ pub mod view;
 pub mod wire;
 
 mod outbox;
+mod preview;
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -84,6 +85,7 @@ pub use io::{
     Action, CertificateCommand, Command, CommandError, Event, Input, MonitoringCommand, NewObject, Receipt,
     TaskCommand, TaskEvent, TaskOrder, TaskOutcome, TrustCommand,
 };
+pub use preview::Preview;
 pub use view::Views;
 
 /// The maximum number of times that the controllers run in one turn. Any remaining work is done in the next turn.
@@ -226,6 +228,7 @@ impl Cluster {
             user: None,
             deployment: None,
             is_rehearsal: false,
+            assigned_before_preview: None,
         };
         ctx.outbox.persist(&Record::Start(epoch));
         removal::restore(&mut ctx);
@@ -335,6 +338,13 @@ impl Cluster {
 
         self.turn();
         Ok(receipt)
+    }
+
+    /// Copies the state, so that commands can be tried on another thread without any effect.
+    pub fn preview(&self, now: Now) -> Preview {
+        let mut ctx = self.ctx.clone();
+        ctx.now = Now { mono: now.mono.max(ctx.now.mono), wall_ms: now.wall_ms };
+        Preview::new(ctx, self.reported.clone())
     }
 
     /// Returns the response to a message that is a member's probe.

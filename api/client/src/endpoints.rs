@@ -10,6 +10,7 @@ mod containers;
 mod images;
 mod monitoring;
 mod objects;
+mod preview;
 mod services;
 mod stacks;
 mod system;

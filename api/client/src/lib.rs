@@ -36,6 +36,8 @@ pub struct Client {
     deployment: Option<String>,
     /// Whether the node asks the registry about an image that the cluster already has.
     resolves_images: bool,
+    /// Whether the node records a registry's answer about an image name.
+    records_images: bool,
     /// The first warning in the headers of a response, which all clones share.
     warning: Arc<OnceLock<String>>,
 }
@@ -50,7 +52,14 @@ pub enum Credentials {
 
 impl Client {
     pub fn new(transport: Arc<dyn Transport>) -> Self {
-        Self { transport, credentials: None, deployment: None, resolves_images: true, warning: Arc::default() }
+        Self {
+            transport,
+            credentials: None,
+            deployment: None,
+            resolves_images: true,
+            records_images: true,
+            warning: Arc::default(),
+        }
     }
 
     /// Creates a client, after checking that a node listens on the socket.
@@ -71,6 +80,11 @@ impl Client {
     /// Returns a client whose image names refer to the images in the cluster, if the cluster has them.
     pub fn without_resolving_images(&self) -> Self {
         Self { resolves_images: false, ..self.clone() }
+    }
+
+    /// Returns a client whose lookups of image names do not affect later deployments.
+    pub fn without_recording_images(&self) -> Self {
+        Self { records_images: false, ..self.clone() }
     }
 
     /// Returns the transport, if it has the type `T`.

@@ -16,6 +16,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_api::lenient::read_model;
+use shoal_api::preview::{DRY_LOOKUP_HEADER, Preview};
 use shoal_api::release::{self, PREVIOUS_VERSION};
 use shoal_api::services::{NO_RESOLVE_IMAGE_HEADER, PORT_ADDRESSES_HEADER};
 use shoal_api::status::WARNING_HEADER;
@@ -48,6 +49,9 @@ impl Client {
         }
         if !self.resolves_images {
             head = head.header(NO_RESOLVE_IMAGE_HEADER, "1");
+        }
+        if !self.records_images {
+            head = head.header(DRY_LOOKUP_HEADER, "1");
         }
         Request { client: self, uri, head, body: Body::empty(), error: None }
     }
@@ -144,6 +148,13 @@ impl Request<'_> {
         let client = self.client;
         let bytes = client.read(self.open().await?).await?;
         serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
+    }
+
+    /// Has the node handle this `POST` request on a copy of its state. The path differs from that of the real request,
+    /// so that a release without previews cannot apply it.
+    pub(crate) async fn previewed(mut self) -> Result<Preview> {
+        self.uri.insert_str(0, "/shoal/preview");
+        self.parse().await
     }
 
     /// Like [`Self::parse`], but accepts field names in any case, and `null` for any field.

@@ -5,6 +5,7 @@ mod socket;
 use std::any::Any;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use axum::BoxError;
 use axum::body::Body;
@@ -14,7 +15,9 @@ use futures::future::BoxFuture;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
+use tokio::sync::Mutex;
 
+use crate::streams::Connection;
 use crate::{ClientError, Result};
 use socket::Socket;
 
@@ -61,6 +64,37 @@ impl Transport for UnixSocket {
         Box::pin(async move {
             let stream = self.open().await?;
             exchange(stream, request).await.map_err(|error| self.connection_error(error.into()))
+        })
+    }
+}
+
+/// An upgraded connection of another transport, which carries one request after the other.
+pub(crate) struct OneConnection {
+    sender: Mutex<http1::SendRequest<Body>>,
+    outer: Arc<dyn Transport>,
+}
+
+impl OneConnection {
+    pub(crate) async fn new(connection: Connection, outer: Arc<dyn Transport>) -> Result<Self> {
+        let handshake = http1::handshake(connection.into_inner()).await;
+        let (sender, connection) = handshake.map_err(|error| outer.connection_error(error.into()))?;
+        // If the connection fails, the next request fails too and reports the error.
+        tokio::spawn(connection);
+        Ok(Self { sender: Mutex::new(sender), outer })
+    }
+}
+
+impl Transport for OneConnection {
+    fn address(&self) -> String {
+        self.outer.address()
+    }
+
+    fn send(&self, request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            let failed = |error: hyper::Error| self.outer.connection_error(error.into());
+            let mut sender = self.sender.lock().await;
+            sender.ready().await.map_err(failed)?;
+            Ok(sender.send_request(request).await.map_err(failed)?.map(Body::new))
         })
     }
 }

@@ -25,6 +25,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::ToString;
 use core::fmt;
 
+pub(crate) use self::reservations::reserves_nothing;
 use super::{Context, removal, schedules, upgrade};
 use crate::id::NodeId;
 use crate::intent::key::Key;

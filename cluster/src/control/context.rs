@@ -15,6 +15,7 @@ use crate::knowledge::{ClockWatch, Coverage, Knowledge, Step};
 use crate::membership::Membership;
 use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
+use crate::plan::placement::Assignments;
 use crate::plan::{self, Plan, StateRef};
 use crate::reports::Reports;
 use crate::reports::standing::Standing;
@@ -42,8 +43,10 @@ pub(crate) struct Context {
     pub(crate) user: Option<String>,
     /// The deployment to which the command that is being run belongs.
     pub(crate) deployment: Option<Deployment>,
-    /// Whether writes stay in memory. See [`Self::rehearse`].
+    /// Whether writes stay in memory. See [`Self::rehearse`] and [`crate::Preview`].
     pub(crate) is_rehearsal: bool,
+    /// The assignments of the node that a preview has copied, or `None` outside a preview.
+    pub(crate) assigned_before_preview: Option<Assignments>,
 }
 
 impl Context {
@@ -77,9 +80,9 @@ impl Context {
     /// Runs an operation that only writes to intent, and then discards its writes.
     pub(crate) fn rehearse<T>(&mut self, operation: impl FnOnce(&mut Self) -> T) -> T {
         let intent = self.intent.clone();
-        self.is_rehearsal = true;
+        let was_rehearsal = core::mem::replace(&mut self.is_rehearsal, true);
         let result = operation(self);
-        self.is_rehearsal = false;
+        self.is_rehearsal = was_rehearsal;
         self.intent = intent;
         result
     }

@@ -75,7 +75,7 @@ pub(super) fn resumptions(ctx: &Context) -> Vec<Ruling> {
 }
 
 /// Writes a verdict together with what this node knows.
-pub(super) fn write(ctx: &mut Context, ruling: &Ruling) {
+pub(crate) fn write(ctx: &mut Context, ruling: &Ruling) {
     let basis = ctx.intent.service(&ruling.service).map(|service| {
         // A rollback keeps its authority when it ends, so that it does not lose to a verdict which it has beaten.
         let earlier = ctx.intent.ruling(service).filter(|(earlier, _)| earlier.verdict.is_back());

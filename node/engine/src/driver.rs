@@ -41,7 +41,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::erasure::Erasure;
 pub use self::erasure::UnownedParts;
 use crate::driver::batching::Batch;
-use crate::driver::commands::{Applied, ApplyError, CommandRequest};
+use crate::driver::commands::{Applied, ApplyError, CommandRequest, CopyRequest};
 use crate::driver::idle::{IdleDetector, StateVersion};
 use crate::driver::lease::Lease;
 use crate::driver::stalls::StalledDisks;
@@ -130,6 +130,8 @@ pub struct Inputs {
     pub silent_hosts: watch::Receiver<BTreeSet<NodeId>>,
     /// Operator commands from the API.
     pub commands: mpsc::Receiver<CommandRequest>,
+    /// Requests for a copy of the state, on which the API previews commands.
+    pub copy_requests: mpsc::Receiver<CopyRequest>,
 }
 
 /// The event loop's state.
@@ -297,6 +299,10 @@ impl Driver {
                     let previous_write = self.core.written();
                     let result = self.core.apply(self.clock.now(), command);
                     answers.push(PendingAnswer { sender: answer, result, previous_write });
+                }
+                Some(answer) = inputs.copy_requests.recv() => {
+                    // This fails only if the client has disconnected.
+                    let _ = answer.send(self.core.preview(self.clock.now()));
                 }
                 () = std::future::ready(()), if has_backlog => {}
                 () = self.throttle.due(), if !has_backlog => {

@@ -12,13 +12,14 @@ use shoal_cluster::reports::standing::Standing;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
-use shoal_engine::driver::commands::{self, Applied, ApplyError, CommandRequest};
+use shoal_engine::driver::commands::{self, Applied, ApplyError, CommandRequest, CopyRequest};
 use shoal_engine::tasks::TaskRouter;
 use shoal_mesh::identity::{Secret, Token, fingerprint};
 use tokio::sync::{mpsc, watch};
 
 use crate::access::Permissions;
 use crate::membership::MembershipState;
+use crate::preview::StateCopy;
 
 tokio::task_local! {
     /// The user whose request the current task handles.
@@ -33,6 +34,10 @@ pub struct ClusterAccess {
     pub views: watch::Receiver<Arc<Views>>,
     /// Sends commands to the core.
     pub commands: mpsc::Sender<CommandRequest>,
+    /// Asks the core for a copy of its state.
+    pub copy_requests: mpsc::Sender<CopyRequest>,
+    /// The copy that receives all commands instead of the core. See [`Self::open_preview`].
+    pub preview: Option<Arc<StateCopy>>,
     pub about: Arc<NodeInfo>,
     /// Whether the node is a cluster member, is locked, or waits to create or join a cluster.
     pub membership: MembershipState,
@@ -153,7 +158,10 @@ impl ClusterAccess {
             Some(user) => Command::ByUser { user, command: Box::new(command) },
             None => command,
         };
-        commands::apply(&self.commands, command).await
+        match &self.preview {
+            Some(copy) => copy.apply(command).await,
+            None => commands::apply(&self.commands, command).await,
+        }
     }
 
     /// Returns the current root certificate in DER format.

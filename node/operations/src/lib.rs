@@ -13,6 +13,7 @@ pub mod drain;
 pub mod events;
 pub mod membership;
 pub mod monitoring;
+pub mod preview;
 pub mod problems;
 pub mod status;
 pub mod symptoms;

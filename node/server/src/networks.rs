@@ -165,6 +165,7 @@ pub(crate) async fn create(
 
     let created = if wants_local {
         require_admin("create a local network")?;
+        refuse_preview(&node.cluster)?;
         let id = to_completion(async move { node.standalone.networks.create(request).await }).await?;
         NetworkCreateResponse { id, warning: String::new() }
     } else {
@@ -216,6 +217,7 @@ async fn create_in_cluster(
     };
     let has_bridge = needs_bridge(&spec);
     if has_bridge {
+        refuse_preview(cluster)?;
         node.standalone.networks.check_bridge(id.to_string(), &request.name, &spec).await?;
     }
 
@@ -228,6 +230,14 @@ async fn create_in_cluster(
         to_completion(async move { networks.add_bridge(id.to_string(), &request.name, &spec).await }).await?;
     }
     Ok(NetworkCreateResponse { id: id.to_string(), warning })
+}
+
+/// Keeps a preview from changing this host's bridges, of which it has no copy. The networks of a stack have none.
+fn refuse_preview(cluster: &ClusterAccess) -> Result<(), ApiError> {
+    if cluster.is_preview() {
+        return Err(ApiError::BadRequest("a network with a bridge has no preview: use the overlay driver".to_owned()));
+    }
+    Ok(())
 }
 
 fn subnets(request: &NetworkCreateRequest) -> &[IpamConfig] {
@@ -327,6 +337,7 @@ pub(crate) async fn remove(State(node): State<NetworkAccess>, Segment(text): Seg
         }
         None => {
             require_admin("remove a local network")?;
+            refuse_preview(&node.cluster)?;
             remove_local(&node, &network).await?;
         }
     }

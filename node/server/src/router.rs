@@ -1,6 +1,7 @@
 //! Routes requests to their handlers, checks the API version and adds the common response headers.
 
 mod catch_up;
+pub(crate) mod preview;
 mod starting;
 
 use axum::body::Body;
@@ -225,6 +226,8 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/services/{id}/canary", get(canary::show))
         .route("/shoal/services/{id}/promote", post(canary::promote))
         .route("/shoal/services/{id}/port-forward", post(port_forward::connect))
+        .route("/shoal/preview", post(crate::shoal::preview::connect))
+        .route("/shoal/preview/{*request}", post(crate::shoal::preview::one_request))
         .route("/shoal/validate", post(validate::service))
         .route("/shoal/why", get(why::why))
         .route("/shoal/problems", get(problems::list))

@@ -10,6 +10,7 @@ mod health;
 pub(crate) mod node_backup;
 pub mod plan;
 pub(crate) mod port_forward;
+pub(crate) mod preview;
 mod privileges;
 pub(crate) mod state;
 pub mod status;

@@ -1,16 +1,17 @@
 //! Docker's Swarm endpoints: the cluster, nodes, services, tasks, secrets and configs.
 
 mod architecture;
-mod changes;
+pub(crate) mod changes;
 pub(crate) mod conflicts;
 pub(crate) mod data;
 pub(crate) mod data_versions;
+mod fit;
 mod local_volumes;
 pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod nodes;
 pub(crate) mod ports;
-pub(crate) mod protection;
+mod protection;
 mod reloads;
 pub mod rollouts;
 pub(crate) mod schedules;

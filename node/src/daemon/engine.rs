@@ -239,6 +239,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, membership: MembershipState
         views,
         view_refresh: ViewThrottle::default().view_refresh(),
         commands: mpsc::channel(1).0,
+        copy_requests: mpsc::channel(1).0,
         membership,
         about,
         images,

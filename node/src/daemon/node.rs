@@ -16,7 +16,7 @@ use shoal_containers::Runtime;
 use shoal_dns::DnsServer;
 use shoal_engine::diagnostics::doctor::Doctor;
 use shoal_engine::diagnostics::{self, conditions};
-use shoal_engine::driver::commands::CommandRequest;
+use shoal_engine::driver::commands::{CommandRequest, CopyRequest};
 use shoal_engine::driver::lease::{self, Lease};
 use shoal_engine::driver::stalls::StalledDisks;
 use shoal_engine::driver::view_throttle::ViewRefresh;
@@ -215,6 +215,7 @@ impl Node {
 
         // Start the driver.
         let (symptom_sender, symptoms) = watch::channel(Symptoms::new());
+        let (copy_sender, copy_requests) = mpsc::channel(1);
         let inputs = Inputs {
             transport: listeners.events,
             tasks: task_events,
@@ -232,6 +233,7 @@ impl Node {
             containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&shared.overlay)),
             silent_hosts: silence::watch_hosts(Arc::clone(&shared.overlay), own, views.clone()),
             commands: command_requests,
+            copy_requests,
         };
         let view_refresh = driver.view_refresh();
         let stalled_disks = watch_disk(&driver, &shared, data, &transport);
@@ -245,6 +247,7 @@ impl Node {
             views,
             view_refresh,
             commands,
+            copy_requests: copy_sender,
             membership: MembershipState::Member(leave_sender),
             about: NodeInfo { stalled_disks, ..about },
             images,
@@ -585,6 +588,7 @@ pub(super) struct HandleParts {
     pub(super) views: watch::Receiver<Arc<Views>>,
     pub(super) view_refresh: ViewRefresh,
     pub(super) commands: mpsc::Sender<CommandRequest>,
+    pub(super) copy_requests: mpsc::Sender<CopyRequest>,
     pub(super) membership: MembershipState,
     pub(super) about: NodeInfo,
     pub(super) images: Arc<Images>,
@@ -614,6 +618,8 @@ impl HandleParts {
         let cluster = ClusterAccess {
             views: self.views,
             commands: self.commands,
+            copy_requests: self.copy_requests,
+            preview: None,
             about: Arc::new(self.about),
             task_router: self.task_router,
             membership: self.membership,

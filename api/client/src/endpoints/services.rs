@@ -11,6 +11,7 @@ use shoal_cluster::intent::model::service::network::split_port_name;
 
 use crate::models::Job;
 use crate::options::Filters;
+use crate::request::Request;
 use crate::streams::Connection;
 use crate::{Client, ClientError, Result};
 
@@ -40,7 +41,11 @@ impl Client {
 
     pub async fn update_service(&self, name: &str, version: u64, spec: &ServiceSpec) -> Result<Stored> {
         self.check_port_addresses(spec).await?;
-        self.post(&["services", name, "update"]).query("version", version).json(spec).parse().await
+        self.service_update(name, version, spec).parse().await
+    }
+
+    pub(super) fn service_update(&self, name: &str, version: u64, spec: &ServiceSpec) -> Request<'_> {
+        self.post(&["services", name, "update"]).query("version", version).json(spec)
     }
 
     /// Fails if a port has an address that the node does not understand. The previous release knows only loopback
@@ -67,13 +72,18 @@ impl Client {
         spec: &ServiceSpec,
         to: Option<u64>,
     ) -> Result<Stored> {
+        self.service_rollback(name, version, spec, to).parse().await
+    }
+
+    pub(super) fn service_rollback(
+        &self,
+        name: &str,
+        version: u64,
+        spec: &ServiceSpec,
+        to: Option<u64>,
+    ) -> Request<'_> {
         let to = to.map_or_else(|| "previous".to_owned(), |to| to.to_string());
-        self.post(&["services", name, "update"])
-            .query("version", version)
-            .query("rollback", to)
-            .json(spec)
-            .parse()
-            .await
+        self.service_update(name, version, spec).query("rollback", to)
     }
 
     /// Returns the canary that holds back a service's update.

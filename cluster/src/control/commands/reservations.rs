@@ -33,8 +33,7 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
     let current = current.map(|current| &current.spec);
     let may_grow = is_raised || current.is_some_and(|it| it.replicas < spec.replicas || it.placement != spec.placement);
 
-    let reserves_nothing = spec.reserved == Reserved::default() && spec.task.container.generic_resources.is_empty();
-    if !may_grow || reserves_nothing || mutation::on(Mutation::RoomTaken) {
+    if !may_grow || reserves_nothing(spec) || mutation::on(Mutation::RoomTaken) {
         return Ok(());
     }
 
@@ -63,6 +62,10 @@ pub(super) fn check(ctx: &Context, service: &Service) -> Result<(), CommandError
     Err(CommandError::TakesRoom { name: spec.name.clone(), displaced: names.join(", ") })
 }
 
+pub(crate) fn reserves_nothing(spec: &ServiceSpec) -> bool {
+    spec.reserved == Reserved::default() && spec.task.container.generic_resources.is_empty()
+}
+
 /// Returns `true` if each task of the next version reserves more CPU, memory or generic resources.
 fn is_raised(current: &Service, next: &ServiceSpec) -> bool {
     let held = &current.spec.task.container.generic_resources;
@@ -73,6 +76,11 @@ fn is_raised(current: &Service, next: &ServiceSpec) -> bool {
 }
 
 fn has_live_task(ctx: &Context, node: &NodeId, (service, slot): (ServiceId, u32)) -> bool {
+    // A preview starts no tasks. The slots that its earlier commands have placed would have them by now.
+    if ctx.assigned_before_preview.as_ref().is_some_and(|before| before.get(&(service, slot)) != Some(node)) {
+        return true;
+    }
+
     let report = ctx.reports.of(node);
     report.is_some_and(|report| report.tasks_in(service, slot..=slot).any(|task| task.state < TaskState::Stopping))
 }

@@ -2,7 +2,7 @@
 
 use shoal_api::status::Stored;
 use shoal_cluster::reports::standing::Standing;
-use shoal_cluster::{Command, CommandError, Receipt};
+use shoal_cluster::{Command, CommandError, Preview, Receipt};
 use tokio::sync::{mpsc, oneshot};
 
 /// A command for the core, with the channel for its result.
@@ -12,6 +12,9 @@ pub struct CommandRequest {
     /// Receives the result once the command is durable.
     pub answer: oneshot::Sender<Result<Applied, ApplyError>>,
 }
+
+/// Receives a copy of the core's state.
+pub type CopyRequest = oneshot::Sender<Preview>;
 
 /// A command that was applied and is durable on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

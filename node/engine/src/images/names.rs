@@ -57,7 +57,9 @@ impl Images {
         let Some(known) = available.or_else(|| self.resolve_away(reference)) else {
             let resolved = self.registries.resolve(reference, login).await;
             let digest = resolved.map_err(|error| self.unknown(reference, error))?.digest;
-            self.record_answer(reference, digest, digest).await;
+            if !lookup.is_dry {
+                self.record_answer(reference, digest, digest).await;
+            }
             return Ok((digest, None));
         };
 
@@ -65,7 +67,7 @@ impl Images {
         let known = self.store.index_of(&known);
         let origin = self.origin(reference);
         let is_at_hand = self.last_answer(reference).is_some() || self.describe_unavailable(&known).is_none();
-        if origin == Origin::Cluster || (lookup == Lookup::ClusterFirst && is_at_hand) {
+        if origin == Origin::Cluster || (lookup.is_cluster_first && is_at_hand) {
             return self.find_in_cluster(reference, known);
         }
 
@@ -74,7 +76,9 @@ impl Images {
                 if origin == Origin::Unknown && digest != known {
                     self.check_came_from_registry(reference, known, login).await?;
                 }
-                self.record_answer(reference, known, digest).await;
+                if !lookup.is_dry {
+                    self.record_answer(reference, known, digest).await;
+                }
                 return Ok((digest, None));
             }
             Answer::Absent => return self.find_in_cluster(reference, known),
@@ -327,11 +331,11 @@ mod tests {
     }
 
     async fn find(images: &Images, name: &str) -> (Digest, Option<String>) {
-        images.find(&name.parse().unwrap(), None, Lookup::Registry).await.unwrap()
+        images.find(&name.parse().unwrap(), None, Lookup::REGISTRY).await.unwrap()
     }
 
     async fn error_of(images: &Images, name: &str) -> String {
-        images.find(&name.parse().unwrap(), None, Lookup::Registry).await.unwrap_err().to_string()
+        images.find(&name.parse().unwrap(), None, Lookup::REGISTRY).await.unwrap_err().to_string()
     }
 
     /// Returns views in which this node has recorded `digest` for `name`.
@@ -355,7 +359,7 @@ mod tests {
             show(&mut images, views);
             assert_eq!(find(&images, &name).await, (expected, None), "{origin:?}");
 
-            let unresolved = images.find(&name.parse().unwrap(), None, Lookup::ClusterFirst).await.unwrap();
+            let unresolved = images.find(&name.parse().unwrap(), None, Lookup::CLUSTER_FIRST).await.unwrap();
             assert_eq!(unresolved, (digests[0], None), "{origin:?}");
         }
     }
@@ -435,7 +439,7 @@ mod tests {
         assert!(error.starts_with("image 127.0.0.1:9/web:1 is on n2, n3 only, and workers are not trusted"), "{error}");
         let by_digest = format!("{name}@{wrong}").parse().unwrap();
         assert_eq!(
-            images.find(&by_digest, None, Lookup::Registry).await.unwrap(),
+            images.find(&by_digest, None, Lookup::REGISTRY).await.unwrap(),
             (wrong, None),
             "an explicit digest is accepted"
         );
@@ -465,7 +469,7 @@ mod tests {
         let (found, warning) = find(&images, name).await;
         assert_eq!(found, digest);
         assert!(warning.as_ref().unwrap().contains("is on no node that is up"), "{warning:?}");
-        assert!(images.find(&"127.0.0.1:9/never:1".parse().unwrap(), None, Lookup::Registry).await.is_err());
+        assert!(images.find(&"127.0.0.1:9/never:1".parse().unwrap(), None, Lookup::REGISTRY).await.is_err());
 
         images.views = before;
         let failed = Arc::new(images).ensure(name, Some(&digest.to_string())).await.unwrap_err().to_string();

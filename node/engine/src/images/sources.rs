@@ -15,10 +15,16 @@ pub type Found = (Digest, Option<String>);
 
 /// Where to look up a name that follows a registry. The cluster's own images never need a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lookup {
-    Registry,
+pub struct Lookup {
     /// Asks the registry only if no node has the image, as for `--no-resolve-image`.
-    ClusterFirst,
+    pub is_cluster_first: bool,
+    /// Does not record the registry's answer, to which later lookups would fall back.
+    pub is_dry: bool,
+}
+
+impl Lookup {
+    pub const REGISTRY: Self = Self { is_cluster_first: false, is_dry: false };
+    pub const CLUSTER_FIRST: Self = Self { is_cluster_first: true, is_dry: false };
 }
 
 /// The maximum number of tags that one request pulls.

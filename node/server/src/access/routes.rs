@@ -85,6 +85,8 @@ const DEPLOY: &[&str] = &[
     "POST /configs/create",
     "POST /configs/{}/update",
     "POST /shoal/blobs",
+    "POST /shoal/preview",
+    "POST /shoal/preview/{*}",
     "POST /shoal/secrets/{}",
     "POST /shoal/secrets/{}/compare",
     "POST /shoal/configs/{}",
@@ -196,6 +198,36 @@ const ADMIN: &[&str] = &[
     "DELETE /shoal/backups/schedules",
     "ANY /images/{*}",
 ];
+
+/// These routes also work on a copy of the state. Their handlers must leave out every effect except their commands if
+/// `ClusterAccess::is_preview` says so.
+const PREVIEWED: &[&str] = &[
+    "GET /_ping",
+    "GET /services/{}",
+    "GET /shoal/stacks/{}/outdated",
+    "POST /services/create",
+    "POST /services/{}/update",
+    "POST /networks/create",
+    "POST /secrets/create",
+    "POST /secrets/{}/update",
+    "POST /configs/create",
+    "POST /configs/{}/update",
+    "POST /nodes/{}/update",
+    "POST /shoal/secrets/{}",
+    "POST /shoal/configs/{}",
+    "POST /shoal/stacks/{}/rollback",
+    "POST /shoal/stacks/{}/volumes",
+    "POST /shoal/services/{}/promote",
+    "DELETE /services/{}",
+    "DELETE /networks/{}",
+    "DELETE /secrets/{}",
+    "DELETE /configs/{}",
+];
+
+pub(crate) fn has_preview(method: &Method, path: &str) -> bool {
+    let mut routes = PREVIEWED.iter().filter_map(|route| route.split_once(' '));
+    routes.any(|(listed, pattern)| listed == method.as_str() && matches(pattern, path))
+}
 
 /// Returns the method, the path and the role of every route.
 pub(crate) fn all() -> impl Iterator<Item = (&'static str, &'static str, AccessRole)> {

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
 use bollard::models::{DistributionInspect, OciDescriptor};
+use shoal_api::preview::{DRY_LOOKUP_HEADER, UNBUILT_DIGEST};
 use shoal_api::services::NO_RESOLVE_IMAGE_HEADER;
 use shoal_cluster::intent::model::service::ImageRef;
 use shoal_engine::container::signed;
@@ -15,6 +16,7 @@ use shoal_engine::images::sources::{Found, Lookup, PullError};
 use shoal_images::registry::Login;
 use shoal_images::{Digest, Reference};
 use shoal_operations::access::Permissions;
+use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::image_text;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -47,7 +49,7 @@ pub(crate) async fn inspect(
     let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
     let (digest, warning) = match reference.digest().filter(|digest| is_known(&node, *digest)) {
         Some(digest) => (digest, None),
-        None => find(&node, name, reference, login(&headers)?, requested_lookup(&headers)).await?,
+        None => find(&node, name, reference, login(&headers)?, requested_lookup(&node, &headers)).await?,
     };
 
     let descriptor = OciDescriptor {
@@ -72,7 +74,7 @@ pub(crate) async fn pin(
 ) -> Result<(ImageRef, Option<String>), ApiError> {
     let login = login(headers)?;
     let unchanged = current.is_some_and(|current| image.digest.is_some() && current.digest == image.digest);
-    if unchanged {
+    if unchanged || is_unbuilt(&node.cluster, &image) {
         return Ok((image, None));
     }
 
@@ -88,13 +90,15 @@ pub(crate) async fn pin(
     let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
     // Docker's CLI sends a name without a digest only after `--no-resolve-image`, or after its own lookup has failed.
     let is_docker_cli = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Docker-Client/"));
-    let lookup = if is_docker_cli { Lookup::ClusterFirst } else { requested_lookup(headers) };
+    let mut lookup = requested_lookup(node, headers);
+    lookup.is_cluster_first |= is_docker_cli;
     let (digest, warning) = find(node, &text, reference.clone(), login.clone(), lookup).await?;
     access::check_use(node, &permissions, &image.reference, digest, login.as_ref()).await?;
 
     // A result with a warning is not from the registry, and a pull would replace the cluster's image.
     if login.is_some()
         && warning.is_none()
+        && !node.cluster.is_preview()
         && !is_known(node, digest)
         && let Err(error) = begin_pull(node, reference.clone(), login).await
         // The other nodes may not need the credentials.
@@ -108,8 +112,16 @@ pub(crate) async fn pin(
     Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
 }
 
-fn requested_lookup(headers: &HeaderMap) -> Lookup {
-    if headers.contains_key(NO_RESOLVE_IMAGE_HEADER) { Lookup::ClusterFirst } else { Lookup::Registry }
+/// Returns `true` for an image that a previewed deployment would build first.
+pub(crate) fn is_unbuilt(cluster: &ClusterAccess, image: &ImageRef) -> bool {
+    cluster.is_preview() && image.digest.as_deref() == Some(UNBUILT_DIGEST)
+}
+
+fn requested_lookup(node: &ImageAccess, headers: &HeaderMap) -> Lookup {
+    Lookup {
+        is_cluster_first: headers.contains_key(NO_RESOLVE_IMAGE_HEADER),
+        is_dry: node.cluster.is_preview() || headers.contains_key(DRY_LOOKUP_HEADER),
+    }
 }
 
 /// Starts pulling an image with the operator's credentials, and returns once the layers are being fetched.

@@ -115,7 +115,7 @@ pub(super) async fn base_image(
     match node.sources.pull(reference.clone(), login.clone(), Arc::clone(&progress)).await {
         Err(error) if !fresh && reference.digest().is_none() => {
             let (digest, warning) =
-                node.sources.find(reference.clone(), login.clone(), Lookup::Registry).await.map_err(|_| error)?;
+                node.sources.find(reference.clone(), login.clone(), Lookup::REGISTRY).await.map_err(|_| error)?;
             let pinned = super::parse_name(&format!("{reference}@{digest}"))?;
             Ok(Pulled { warning, ..node.sources.pull(pinned, login, progress).await? })
         }

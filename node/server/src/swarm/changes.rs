@@ -15,7 +15,7 @@ const NAMES_MAX: usize = 8;
 const DIGEST_CHARS: usize = 12;
 
 /// Returns one short text for each change that leads from `old` to `new`. Workers do not name variables.
-pub(super) fn between(old: &ServiceSpec, new: &ServiceSpec, encrypted: &Encrypted, is_manager: bool) -> Vec<String> {
+pub(crate) fn between(old: &ServiceSpec, new: &ServiceSpec, encrypted: &Encrypted, is_manager: bool) -> Vec<String> {
     let mut changes = Vec::new();
     changes.extend(image(&old.task.image, &new.task.image));
     if old.replicas != new.replicas {

@@ -196,6 +196,10 @@ async fn update(
         let views = cluster.views();
         let data = find(kind, &views, &id)?;
         check_managed(kind, data)?;
+        if kind == DataKind::Secret {
+            cluster.note_secret_test(&data.name);
+        }
+
         let other_name = spec.name.as_ref().is_some_and(|name| name != data.name.as_str());
         let other_bytes = match spec.data.as_deref() {
             None | Some("") => false,
@@ -238,6 +242,8 @@ pub(crate) async fn replace(
         check_certificate(&data.labels, &plain.0)?;
     }
     if kind == DataKind::Secret {
+        // Contents that equal an earlier version restore it, which the services' versions show.
+        cluster.note_secret_test(&data.name);
         for provider in views.certificates.zones.iter().filter_map(|zone| zone.provider_with(&data.name)) {
             Provider::parse(&provider.name, &plain.0).map_err(|error| ApiError::BadRequest(error.to_string()))?;
         }

@@ -1,6 +1,7 @@
 //! Checks new published ports, shows ports in Docker's format, and handles `/shoal/ports`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
@@ -92,12 +93,13 @@ pub(crate) async fn check(node: &NetworkAccess, spec: &ServiceSpec) -> Result<()
     }
 
     // A script may have started the VPN just before this request, and nodes report their addresses only at intervals.
-    let mut views = node.cluster.views.clone();
+    let mut views = node.cluster.preview.as_ref().map_or(&node.cluster.views, |copy| &copy.live_views).clone();
     let reported =
         views.wait_for(|views| !matches!(addresses::check(views, spec, &added), Err(AddressError::OnNoNode(_))));
     drop(timeout(host_addresses::REPORTED_WITHIN, reported).await);
 
-    addresses::check(&node.cluster.views(), spec, &added).map_err(|error| ApiError::BadRequest(error.to_string()))
+    let current = Arc::clone(&views.borrow());
+    addresses::check(&current, spec, &added).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
 /// Returns the ports of `spec` that the service with its name does not have in this form.

@@ -50,7 +50,7 @@ pub(super) fn check_return(views: &Views, earlier: &ServiceSpec, current: &Servi
 }
 
 /// Rejects an update whose automatic rollback could not keep its restrictions.
-pub(crate) fn check_update(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub(super) fn check_update(views: &Views, spec: &ServiceSpec) -> Result<(), ApiError> {
     let Some(service) = views.services.named(spec.name.as_str()) else { return Ok(()) };
     let rolls_back = spec.update.failure_action == FailureAction::Rollback || spec.labels.contains_key(CANARY_LABEL);
     if !rolls_back || !service.spec.escapes_restrictions_of(spec, &views.networks) {

@@ -6,7 +6,7 @@ use shoal_cluster::intent::model::object::DataKind;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::{Command, ObjectId, ServiceId, Views};
+use shoal_cluster::{Command, ObjectId, ServiceId};
 use shoal_engine::executor::{render, template};
 use shoal_operations::access::Permissions;
 use shoal_operations::cluster::ClusterAccess;
@@ -31,7 +31,7 @@ pub(super) async fn check_contents(
             continue;
         }
 
-        check(&views, service, |file| {
+        check(cluster, service, |file| {
             if *file == id {
                 return Some(bytes.to_vec());
             }
@@ -54,19 +54,28 @@ pub(super) async fn check_deployment(
     Permissions::current().check_command(&views, &command)?;
 
     let service = Service { spec: spec.clone(), ..Service::clone(current) };
-    check(&views, &service, |file| Some(views.encrypted.open(file, &cluster.about.id, &*cluster.about.vault)?.0)).await
+    check(cluster, &service, |file| Some(views.encrypted.open(file, &cluster.about.id, &*cluster.about.vault)?.0)).await
 }
 
 /// Expands the templates of a service for one of its tasks. Skips the check if this node lacks a file.
-async fn check(views: &Views, service: &Service, open: impl Fn(&ObjectId) -> Option<Vec<u8>>) -> Result<(), ApiError> {
+async fn check(
+    cluster: &ClusterAccess,
+    service: &Service,
+    open: impl Fn(&ObjectId) -> Option<Vec<u8>>,
+) -> Result<(), ApiError> {
     let spec = &service.spec.task;
     if !spec.labels.contains_key(RELOAD_LABEL) || spec.container.templated_files.is_empty() {
         return Ok(());
     }
 
-    let fields = views.tasks_of(&service.id).iter().find_map(|task| template::reported_fields(views, service, task));
+    let views = cluster.views();
+    let fields = views.tasks_of(&service.id).iter().find_map(|task| template::reported_fields(&views, service, task));
     let files: Option<Vec<_>> = spec.container.files.iter().map(|file| Some((file.clone(), open(&file.id)?))).collect();
     let (Some(fields), Some(mut files)) = (fields, files) else { return Ok(()) };
+
+    for secret in spec.container.files.iter().filter(|file| file.kind == DataKind::Secret) {
+        cluster.note_secret_test(&secret.name);
+    }
 
     let spec = spec.clone();
     let expanded = trace::spawn_blocking(move || render::expand(&spec, &fields, &mut files)).await;

@@ -23,7 +23,7 @@ use shoal_engine::container::docker_paths::is_docker_socket;
 use shoal_operations::access::{Permissions, check_api_label};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning};
-use shoal_operations::describe::{self, jobs, waits};
+use shoal_operations::describe::{self, jobs};
 use shoal_operations::status::ServiceStatus;
 use shoal_operations::status::rollouts::update_status;
 use shoal_operations::volumes::VolumeAccess;
@@ -39,7 +39,7 @@ use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::filters::Filters;
 use crate::http::params::{Params, Segment};
-use crate::images::distribution::pin;
+use crate::images::distribution::{is_unbuilt, pin};
 use crate::images::{ImageAccess, login};
 use crate::lookup::{self, TypedId};
 use crate::networks::virtual_addresses::VirtualAddresses;
@@ -209,7 +209,11 @@ async fn check(
     let previous_image = previous.map(|previous| &previous.task.image);
     let (image, image_warning) = pin(images, spec.task.image, previous_image, headers).await?;
     spec.task.image = image;
-    let foreign = super::architecture::record(images, &mut spec, login(headers)?).await;
+    let foreign = if is_unbuilt(cluster, &spec.task.image) {
+        None
+    } else {
+        super::architecture::record(images, &mut spec, login(headers)?).await
+    };
 
     let socket = if previous.is_some_and(mounts_docker_socket) { None } else { docker_socket_warning(&spec) };
     let mut warnings = vec![
@@ -220,7 +224,7 @@ async fn check(
         ignored,
         socket,
         previous.and_then(|previous| super::writers::missing_lease(&spec, previous, cluster.views().claims())),
-        waits::fits_nowhere(&cluster.views(), &spec),
+        super::fit::warning(&cluster.views(), previous, &spec),
     ];
     warnings.extend(labels.into_iter().map(Some));
 
@@ -274,8 +278,7 @@ pub(crate) async fn update(
     // Do not keep the snapshot alive while waiting for the registry.
     drop(views);
 
-    if let Some(rollback) = params.text("rollback").filter(|rollback| !matches!(*rollback, "" | "none")) {
-        let to = rolled_back_to(rollback)?;
+    if let Some(Rollback { to }) = Rollback::requested(&params)? {
         let replaced = conflicts::replaced(&cluster.views(), &name);
         let overwritten = data_versions::overwritten_warning(&cluster.views(), &id, to);
         let kept = data_versions::kept_secrets_warning(&cluster.views(), &id, to);
@@ -304,15 +307,24 @@ pub(crate) async fn update(
     Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
 }
 
-/// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.
-fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
-    match text.parse() {
-        Ok(version) => Ok(Some(version)),
-        Err(_) if text == "previous" => Ok(None),
-        Err(_) => Err(ApiError::BadRequest(format!(
-            "unrecognized rollback option {}, expected none, previous or a version number",
-            crate::http::error::abbreviate(text)
-        ))),
+/// The `rollback` parameter of an update. Docker defines `previous`, and shoal also accepts a version number.
+pub(crate) struct Rollback {
+    pub(crate) to: Option<u64>,
+}
+
+impl Rollback {
+    pub(crate) fn requested(params: &Params) -> Result<Option<Self>, ApiError> {
+        match params.text("rollback") {
+            None | Some("" | "none") => Ok(None),
+            Some("previous") => Ok(Some(Self { to: None })),
+            Some(text) => match text.parse() {
+                Ok(version) => Ok(Some(Self { to: Some(version) })),
+                Err(_) => Err(ApiError::BadRequest(format!(
+                    "unrecognized rollback option {}, expected none, previous or a version number",
+                    crate::http::error::abbreviate(text)
+                ))),
+            },
+        }
     }
 }
 

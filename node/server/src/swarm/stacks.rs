@@ -47,7 +47,7 @@ fn parse_header(value: &HeaderValue) -> Option<Deployment> {
     Some(Deployment { stack: ObjectName::new(stack).ok()?, id: id.parse().ok()? })
 }
 
-fn stack_name(text: &str) -> Result<ObjectName, ApiError> {
+pub(crate) fn stack_name(text: &str) -> Result<ObjectName, ApiError> {
     ObjectName::new(text).map_err(|error| ApiError::BadRequest(format!("invalid stack name: {error}")))
 }
 

@@ -8,7 +8,7 @@ use shoal_api::status::TrafficTotals;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{Command, NodeId, TaskId, TrustCommand, Views};
-use shoal_engine::driver::commands::{ApplyError, CommandRequest};
+use shoal_engine::driver::commands::{ApplyError, CommandRequest, CopyRequest};
 use shoal_engine::executor::health::HealthStates;
 use shoal_engine::images::sources::{Found, Lookup, PullError, Pulled, Sources};
 use shoal_engine::monitoring::Monitoring;
@@ -43,7 +43,7 @@ impl TestCluster {
         let (publish, views) = watch::channel(Arc::new(views));
         let (commands, requests) = mpsc::channel(8);
         tokio::spawn(refuse_commands(publish, requests));
-        Self::open(views, commands, Arc::new(|on| Arc::new(tasks(on))))
+        Self::open(views, commands, mpsc::channel(1).0, Arc::new(|on| Arc::new(tasks(on))))
     }
 
     /// Returns a node of the cluster that [`Cores::new`] creates.
@@ -54,15 +54,17 @@ impl TestCluster {
     pub(super) fn with_cores(mut cores: Cores) -> Self {
         let (publish, views) = watch::channel(cores.views());
         let (commands, requests) = mpsc::channel(8);
-        tokio::spawn(run_commands(cores, publish, requests));
+        let (copy_sender, copy_requests) = mpsc::channel(1);
+        tokio::spawn(run_commands(cores, publish, requests, copy_requests));
 
         let reported = views.clone();
-        Self::open(views, commands, Arc::new(move |on| Arc::new(reported_tasks(&reported.borrow(), on))))
+        Self::open(views, commands, copy_sender, Arc::new(move |on| Arc::new(reported_tasks(&reported.borrow(), on))))
     }
 
     fn open(
         views: watch::Receiver<Arc<Views>>,
         commands: mpsc::Sender<CommandRequest>,
+        copy_requests: mpsc::Sender<CopyRequest>,
         task_router: TaskRouter,
     ) -> Self {
         let directory = tempfile::tempdir().unwrap();
@@ -84,6 +86,8 @@ impl TestCluster {
         let cluster = ClusterAccess {
             views,
             commands,
+            copy_requests,
+            preview: None,
             about: Arc::new(about()),
             task_router,
             membership: crate::MembershipState::Member(mpsc::channel(1).0),
@@ -206,12 +210,19 @@ async fn run_commands(
     mut cores: Cores,
     publish: watch::Sender<Arc<Views>>,
     mut requests: mpsc::Receiver<CommandRequest>,
+    mut copy_requests: mpsc::Receiver<CopyRequest>,
 ) {
-    while let Some(CommandRequest { command, answer }) = requests.recv().await {
-        let result = cores.apply(command);
-        publish.send_replace(cores.views());
+    loop {
         // Some handlers do not wait for the result.
-        let _ = answer.send(result.map_err(ApplyError::from));
+        tokio::select! {
+            Some(CommandRequest { command, answer }) = requests.recv() => {
+                let result = cores.apply(command);
+                publish.send_replace(cores.views());
+                let _ = answer.send(result.map_err(ApplyError::from));
+            }
+            Some(answer) = copy_requests.recv() => drop(answer.send(cores.preview())),
+            else => return,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{
-    Action, Cluster, Command, CommandError, Config, Input, Instant, NodeId, Now, TaskCommand, TaskEvent, Views,
+    Action, Cluster, Command, CommandError, Config, Input, Instant, NodeId, Now, Preview, TaskCommand, TaskEvent, Views,
 };
 use shoal_engine::driver::commands::Applied;
 use shoal_engine::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, node};
@@ -103,6 +103,11 @@ impl Cores {
 
     pub(super) fn views(&mut self) -> Arc<Views> {
         self.own().shared_views()
+    }
+
+    pub(super) fn preview(&mut self) -> Preview {
+        let now = self.now();
+        self.own().preview(now)
     }
 
     fn own(&mut self) -> &mut Cluster {

@@ -92,8 +92,9 @@ async fn only_new_ports_must_be_able_to_open() {
             "TaskTemplate": { "ContainerSpec": { "Image": "far:1" } },
             "EndpointSpec": { "Ports": [port] },
         });
-        let (status, body) = ask(&cluster, Method::POST, "/shoal/validate", spec.to_string()).await;
-        assert_eq!(status.is_success(), error.is_none(), "{service} {name}: {body}");
-        assert!(body.to_string().contains(error.unwrap_or_default()), "{body}");
+        let path = if service == "db" { "/services/db/update?version=1" } else { "/services/create" };
+        let (_, body) = ask(&cluster, Method::POST, path, spec.to_string()).await;
+        // A spec that passes the checks reaches the core, which these views lack.
+        assert!(body.to_string().contains(error.unwrap_or("views of this test are fixed")), "{service} {name}: {body}");
     }
 }

@@ -69,7 +69,9 @@ pub(crate) async fn place(
     };
 
     let inventories = take_inventories(&node, &groups).await;
-    let mut decision = group.decide(&node.cluster.views(), &inventories, next, true);
+    // No task starts in a preview, so no service would ever choose.
+    let may_wait = !node.cluster.is_preview();
+    let mut decision = group.decide(&node.cluster.views(), &inventories, next, may_wait);
     if decision == Decision::Wait {
         let began = Instant::now();
         while !group.has_node(&node.cluster.views()) && began.elapsed() < CHOICE_MAX {
