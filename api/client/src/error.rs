@@ -23,6 +23,12 @@ pub enum ClientError {
     /// The node does not have the endpoint.
     #[error("the node runs an earlier release that lacks this command: see `shoal upgrade`")]
     NeedsNewerNode,
+    /// The command needs endpoints that the previous release lacks. Nothing was changed.
+    #[error(
+        "node {0} runs an earlier release, which this command cannot use: upgrade it with `shoal upgrade`, or use the \
+         client of its release"
+    )]
+    OldNode(String),
     /// The node would ignore the address of a published port.
     #[error("the node runs an earlier release that would open the port of {0} on all addresses: run `shoal upgrade`")]
     PortAddressIgnored(std::net::IpAddr),

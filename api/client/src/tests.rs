@@ -77,7 +77,8 @@ async fn port_address_is_not_sent_to_a_node_that_may_ignore_it() {
     let client = responding(200, "{}");
     assert_matches!(client.create_service(&spec("@192.0.2.1")).await.err(), Some(ClientError::PortAddressIgnored(_)));
     assert_eq!(first_request(&client), "GET /_ping");
-    client.validate_service(&spec("@127.0.0.1")).await.unwrap();
+    let client = responding(200, r#"{"ID":"a","StoredOn":1}"#);
+    client.create_service(&spec("@127.0.0.1")).await.unwrap();
 }
 
 #[tokio::test]

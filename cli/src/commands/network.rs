@@ -153,11 +153,7 @@ pub(super) fn ipam(subnets: Vec<String>) -> Option<Ipam> {
 }
 
 /// Creates a network, prints the node's warning if there is one, and returns the network's ID.
-pub(super) async fn create(
-    request: &NetworkCreateRequest,
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<String> {
+async fn create(request: &NetworkCreateRequest, client: &Client, output: &mut Output) -> anyhow::Result<String> {
     let created = client.create_network(request).await?;
     if !created.warning.is_empty() {
         output.note(&format!("warning: {}", created.warning));

@@ -29,6 +29,8 @@ pub(super) struct Output {
     logged: (String, Instant),
     /// The warnings of the node that have been printed.
     warned: BTreeSet<String>,
+    /// Whether notes and warnings are discarded.
+    is_muted: bool,
 }
 
 impl Output {
@@ -39,7 +41,13 @@ impl Output {
             terminal: io::stderr().is_terminal(),
             logged: (String::new(), Instant::now()),
             warned: BTreeSet::new(),
+            is_muted: false,
         }
+    }
+
+    /// Returns an output that discards notes and warnings, for a preview of requests that will report them again.
+    pub(super) fn muted() -> Self {
+        Self { is_muted: true, ..Self::new() }
     }
 
     /// Makes writes fail once the reader has exited. By default the output is discarded instead, so that a command
@@ -90,6 +98,10 @@ impl Output {
 
     /// Writes a message for the user to standard error.
     pub(super) fn note(&mut self, text: &str) {
+        if self.is_muted {
+            return;
+        }
+
         self.clear_progress();
         // If standard error is closed, there is nowhere to report that.
         let _ = writeln!(io::stderr().lock(), "{}", escape::lines(text));

@@ -7,15 +7,15 @@
 mod apply;
 mod board;
 mod builds;
+mod claims;
+mod deploy;
 pub(super) mod diff;
 mod existing;
 mod files;
-mod fit;
 mod guard;
 mod name;
 mod order;
 mod plan;
-mod ports;
 mod query;
 mod rollback;
 mod rollout;
@@ -34,7 +34,6 @@ use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use shoal_client::Client;
 use shoal_client::options::Filters;
-use shoal_cluster::CommandError;
 use shoal_compose::NAMESPACE_LABEL;
 
 use super::examples;
@@ -45,7 +44,6 @@ use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::remote::target::TargetArgs;
 use name::StackName;
-use plan::PlanOptions;
 #[cfg(feature = "node")]
 pub(super) use {files::read_with, sources::SourceArgs};
 
@@ -124,7 +122,7 @@ pub struct DeployArgs {
     /// Remove services, networks, secrets and configs that the files no longer declare.
     #[arg(long)]
     prune: bool,
-    /// Print the changes without applying them.
+    /// Print the changes, and have the node check them without applying them.
     #[arg(long)]
     dry_run: bool,
     /// Policy for resolving image tags to digests.
@@ -164,7 +162,7 @@ pub fn run(command: StackCommand, target: &TargetArgs) -> anyhow::Result<ExitCod
 
 async fn run_on_node(command: StackClientCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        StackClientCommand::Deploy(args) => deploy(args, client, output).await,
+        StackClientCommand::Deploy(args) => deploy::run(&args, client, output).await,
         StackClientCommand::Rollback(args) => rollback::run(&args, client, output).await,
         StackClientCommand::Logs { how, stack, services } => {
             output.end_with_reader();
@@ -206,72 +204,6 @@ async fn service_ids(stack: &StackName, names: &[String], client: &Client) -> an
 fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
     output.note(&format!("Nothing found in stack: {stack}"));
     ExitCode::SUCCESS
-}
-
-async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let client = &match args.resolve_image {
-        ResolveImage::Never => client.without_resolving_images(),
-        ResolveImage::Always | ResolveImage::Changed => client.clone(),
-    };
-    let stack = files::read(&args.sources, args.stack.as_str(), args.build)?;
-
-    // A worker does not return the full specs of services, so every service would appear to have changed.
-    ensure!(client.info().await?.swarm.control_available != Some(false), CommandError::NotManager);
-    files::validate_on_node(&stack, client).await?;
-    shortfalls::check_unpulled(&stack, client).await?;
-    for warning in &stack.warnings {
-        output.warning_once(warning);
-    }
-    volumes::check(args.stack.as_str(), &stack, client, output).await?;
-
-    let built = builds::run(&stack, &args, client, output).await?;
-
-    // In a dry run, an image that would be built may not exist yet.
-    let should_resolve = |image: &str| {
-        args.resolve_image == ResolveImage::Always && !built.contains_key(image) && !stack.builds.contains_key(image)
-    };
-    let mut existing = query::existing(&args.stack, &stack, client).await?;
-    existing.images = query::images(&stack, should_resolve, client, output).await;
-    existing.images.extend(built.into_iter().map(|(name, digest)| (name, Ok(digest))));
-
-    let options = PlanOptions { prune: args.prune };
-    let mut steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
-    shortfalls::check_variables(&stack.services, &existing)?;
-    shortfalls::check_images(&existing.images)?;
-    if args.wait.detach {
-        shortfalls::check_detached(&stack.dependencies, &steps)?;
-    }
-
-    for step in &steps {
-        output.line(&step.line())?;
-    }
-    output.line(&step::summary(&steps))?;
-
-    if args.wait.detach && plan::is_ordered(&stack, &steps) {
-        output.warning("--detach ignores the order of `depends_on`: all services are deployed at once");
-    }
-    if args.dry_run {
-        let nodes = client.nodes(&Default::default()).await?;
-        for warning in stack.services.iter().filter_map(|spec| fit::warning(spec, &nodes)) {
-            output.warning(warning);
-        }
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    if args.resolve_image != ResolveImage::Always {
-        // The node would ask the registry again for each service, one after the other. It also reports the failures.
-        let unpinned = plan::unpinned_images(&steps);
-        let digests = query::images(&stack, |image| unpinned.contains(image), client, output).await;
-        plan::pin_images(&mut steps, &digests);
-    }
-
-    let client = &client.in_deployment(args.stack.as_str());
-    let code = apply::deploy(steps, args.stack.as_str(), &stack, &existing, args.wait, client, output).await?;
-    if code == ExitCode::SUCCESS && !args.wait.detach && !args.wait.quiet {
-        let names: Vec<&str> = stack.services.iter().filter_map(|spec| spec.name.as_deref()).collect();
-        service::ties::print(&names, client, output).await;
-    }
-    Ok(code)
 }
 
 async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

@@ -115,7 +115,7 @@ pub enum CommandError {
     #[error(
         "all replicas of {service} would run on one node and write to volume {volume}, which corrupts a database: \
          name the volume {volume}-{{{{.Task.Slot}}}} to give each replica its own, or set the service label \
-         shoal.writers=many if they can share it"
+         shoal.writers=many if they can share it. A Compose file has the keys `name` and `deploy.labels` for that"
     )]
     SecondWriter { service: Name, volume: VolumeName },
     #[error("volume {volume} is in use by service {service}: remove the service or its mount first")]

@@ -294,11 +294,8 @@ impl Driver {
                     self.core.handle(self.clock.now(), Input::SilentHosts(hosts));
                 }
                 request = inputs.commands.recv() => {
-                    let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
-                    self.idle.record_command(tokio::time::Instant::now());
-                    let previous_write = self.core.written();
-                    let result = self.core.apply(self.clock.now(), command);
-                    answers.push(PendingAnswer { sender: answer, result, previous_write });
+                    let Some(request) = request else { return Ok(()) };
+                    answers.push(self.apply(request));
                 }
                 Some(answer) = inputs.copy_requests.recv() => {
                     // This fails only if the client has disconnected.
@@ -315,6 +312,13 @@ impl Driver {
             }
             self.turn(&mut inputs.transport, answers).await?;
         }
+    }
+
+    fn apply(&mut self, CommandRequest { command, answer }: CommandRequest) -> PendingAnswer {
+        self.idle.record_command(tokio::time::Instant::now());
+        let previous_write = self.core.written();
+        let result = self.core.apply(self.clock.now(), command);
+        PendingAnswer { sender: answer, result, previous_write }
     }
 
     /// Handles a task event after the inputs that the executor has changed before it. Other nodes must learn the

@@ -12,6 +12,7 @@ mod node_backup;
 mod older;
 mod own;
 mod ports;
+mod preview;
 mod reach;
 mod read_back;
 mod templates;

@@ -209,11 +209,10 @@ impl Node {
         serve_identity(data, &identity, &vault, &shared, commands.clone(), listeners.joiners)?;
 
         // Start the background tasks.
-        stores.standalone.join_cluster(own, views.clone(), &executor);
-        start_executor(&executor, task_commands, queries.into_confirm_fn());
+        start_executor(&executor, &shared, &stores.standalone, task_commands, queries.into_confirm_fn());
         start_network(args, &shared, data, &transport, &ports, last_names);
 
-        // Start the driver.
+        // Collect the driver's inputs.
         let (symptom_sender, symptoms) = watch::channel(Symptoms::new());
         let (copy_sender, copy_requests) = mpsc::channel(1);
         let inputs = Inputs {
@@ -235,9 +234,6 @@ impl Node {
             commands: command_requests,
             copy_requests,
         };
-        let view_refresh = driver.view_refresh();
-        let stalled_disks = watch_disk(&driver, &shared, data, &transport);
-        let driver = for_membership(|| supervisor::spawn("driver", driver.run(inputs)));
 
         // Build the handle through which the API uses the node.
         let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &shared.overlay, vault)?;
@@ -245,11 +241,11 @@ impl Node {
         let handle = HandleParts {
             https,
             views,
-            view_refresh,
+            view_refresh: driver.view_refresh(),
             commands,
             copy_requests: copy_sender,
             membership: MembershipState::Member(leave_sender),
-            about: NodeInfo { stalled_disks, ..about },
+            about: NodeInfo { stalled_disks: watch_disk(&driver, &shared, data, &transport), ..about },
             images,
             health,
             volumes: stores.volumes,
@@ -260,6 +256,7 @@ impl Node {
             monitoring,
         }
         .into_handle();
+        let driver = for_membership(|| supervisor::spawn("driver", driver.run(inputs)));
         follow_views(&handle, &shared, &executor, symptom_sender);
 
         let Shared { overlay, dns, .. } = shared;
@@ -336,7 +333,14 @@ fn select_peers(identity: &Arc<Identity>, transport: &Transport, views: &watch::
     Watcher::start(Arc::clone(identity), transport.clone(), views.clone())
 }
 
-fn start_executor(executor: &Arc<Executor>, commands: mpsc::UnboundedReceiver<TaskCommand>, confirm: ConfirmFn) {
+fn start_executor(
+    executor: &Arc<Executor>,
+    shared: &Shared,
+    standalone: &Arc<Standalone>,
+    commands: mpsc::UnboundedReceiver<TaskCommand>,
+    confirm: ConfirmFn,
+) {
+    standalone.join_cluster(shared.own, shared.views.clone(), executor);
     supervisor::spawn_permanent("executor", executor::run(Arc::clone(executor), commands, confirm));
 }
 

@@ -46,6 +46,7 @@ fn only_a_missing_repository_has_nothing_to_remove(site: &mut Site) -> Result<()
     const DRY_RUN: &str = "shoal backup schedule --dry-run data";
     let printed = site.run(DRY_RUN)?;
     ensure!(printed.contains("0 backup(s) to remove") && !printed.contains("cannot tell"), "{printed}");
+    site.fails(MANAGER, &format!("{DRY_RUN} --cron '2 30 * * *'"), "hour")?;
 
     site.set_fault(MANAGER, "refuse")?;
     let printed = site.run(DRY_RUN)?;

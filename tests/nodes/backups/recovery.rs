@@ -39,7 +39,7 @@ fn pause_that_was_too_short_is_not_repeated(site: &mut Site) -> Result<()> {
 fn removed_service_returns_without_a_second_writer(site: &mut Site) -> Result<()> {
     site.run(&format!(
         "echo other | shoal secret create other -
-        {CREATE} --name web --label com.docker.stack.namespace=shop --secret other 127.0.0.1:9/box:1
+        {CREATE} --name web --label com.docker.stack.namespace=shop --secret other -p 8080:80 127.0.0.1:9/box:1
         shoal backup schedule --cron @never --cluster
         shoal service rm web db; shoal secret rm other key
         {CREATE} --name postgres --mount source=data,target=/data 127.0.0.1:9/box:1"
@@ -51,6 +51,10 @@ fn removed_service_returns_without_a_second_writer(site: &mut Site) -> Result<()
         &["create  service  web", "skip    service  db  (service postgres now writes to volume data"],
     )?;
     ensure!(site.run(SERVICES)? == "postgres\n");
+
+    site.run("shoal service update --detach --publish-add 8080:80 postgres")?;
+    site.fails(MANAGER, "shoal backup restore --cluster --dry-run", "in use by service 'postgres'")?;
+    site.run("shoal service update --detach --publish-rm 8080 postgres")?;
 
     site.set_fault(MANAGER, "damage")?;
     site.fails(MANAGER, "shoal backup restore --cluster --stack shop", "cannot restore the images")?;

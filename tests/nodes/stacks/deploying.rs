@@ -87,13 +87,11 @@ pub(crate) fn stack_errors_are_reported_together(hosts: &mut Hosts) -> Result<()
         wait_for_output(first, &format!("shoal stack {command} -c wrong.yml wrong"), &all)?;
     }
 
-    let file = "services: { a: { image: box:1, ports: ['81:80'] }, b: { image: 127.0.0.1:9/none, ports: ['81:80'] } }";
+    let file = "services: { a: { image: 127.0.0.1:9/none }, b: { image: box:1, secrets: [key] } }\n\
+                secrets: { key: { external: true, name: wrong_key } }";
     fs::write(first.node.directory.join("wrong.yml"), file)?;
-    wait_for_output(
-        first,
-        "shoal stack deploy --dry-run -c wrong.yml wrong",
-        &["cannot publish port 81/tcp", "is on no node", "status 1"],
-    )?;
+    let all = ["secret wrong_key does not exist", "is on no node", "status 1"];
+    wait_for_output(first, "shoal stack deploy --dry-run -c wrong.yml wrong", &all)?;
     ensure!(!first.ok("network ls")?.contains("wrong"), "something was deployed");
     Ok(())
 }

@@ -4,6 +4,7 @@ use shoal_api::backups::{
     AddSchedule, AddTarget, BackupList, Changed, Choose, Restore, RestoreEvent, Retention, Selection, ShownSnapshot,
     Verified, periods,
 };
+use shoal_api::preview::Preview;
 use shoal_api::status::Stored;
 
 use crate::request::Request;
@@ -25,6 +26,11 @@ impl Client {
 
     pub async fn schedule_backups(&self, request: &AddSchedule) -> Result<Changed> {
         select(self.post(&["shoal", "backups", "schedules"]), &request.selection).json(request).parse().await
+    }
+
+    /// Previews [`Self::schedule_backups`], without opening the target.
+    pub async fn preview_schedule_backups(&self, request: &AddSchedule) -> Result<Preview> {
+        select(self.post(&["shoal", "backups", "schedules"]), &request.selection).json(request).previewed().await
     }
 
     pub async fn unschedule_backups(&self, selection: &Selection) -> Result<Changed> {

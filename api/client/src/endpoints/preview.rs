@@ -45,6 +45,11 @@ impl Client {
         self.post(&["shoal", "services", name, "promote"]).previewed().await
     }
 
+    /// Previews [`Self::roll_back_stack`].
+    pub async fn preview_roll_back_stack(&self, stack: &str, deployment: &str) -> Result<Preview> {
+        self.post(&["shoal", "stacks", stack, "rollback"]).query("deployment", deployment).previewed().await
+    }
+
     /// Previews [`Self::update_node`].
     pub async fn preview_update_node(&self, name: &str, version: u64, spec: &NodeSpec) -> Result<Preview> {
         self.post(&["nodes", name, "update"]).query("version", version).json(spec).previewed().await

@@ -1,9 +1,7 @@
 //! Endpoints for services, jobs and tasks.
 
 use bollard::models::{Service, ServiceSpec, Task};
-use hyper::header::SERVER;
 use shoal_api::canary::CanaryStatus;
-use shoal_api::release;
 use shoal_api::schedules::RunStarted;
 use shoal_api::services::ServiceVersion;
 use shoal_api::status::{Created, Stored};
@@ -29,11 +27,6 @@ impl Client {
         self.get(&["services", name]).parse_lenient().await
     }
 
-    pub async fn validate_service(&self, spec: &ServiceSpec) -> Result<()> {
-        self.check_port_addresses(spec).await?;
-        self.post(&["shoal", "validate"]).json(spec).send().await
-    }
-
     pub async fn create_service(&self, spec: &ServiceSpec) -> Result<Created> {
         self.check_port_addresses(spec).await?;
         self.post(&["services", "create"]).json(spec).parse().await
@@ -55,13 +48,7 @@ impl Client {
         let addresses: Vec<_> = ports.filter_map(|port| split_port_name(port.name.as_deref()?).1).collect();
         let Some(address) = addresses.into_iter().find(|address| !address.is_loopback()) else { return Ok(()) };
 
-        let response = self.get(&["_ping"]).open().await?;
-        let server = response.headers().get(SERVER).and_then(|value| value.to_str().ok());
-        if server.and_then(|server| server.strip_prefix("shoal/")).is_some_and(release::is_current) {
-            Ok(())
-        } else {
-            Err(ClientError::PortAddressIgnored(address))
-        }
+        if self.is_current_release().await? { Ok(()) } else { Err(ClientError::PortAddressIgnored(address)) }
     }
 
     /// Reverts a service to the version `to`, or to its previous version. The API requires the current spec.

@@ -130,6 +130,12 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
                 list::retention(request.keep)
             ));
         }
+        if args.dry_run {
+            client.require_current_release().await?;
+            for warning in client.preview_schedule_backups(&request).await?.warnings {
+                output.warning_once(&warning);
+            }
+        }
         if args.dry_run || current.is_none_or(|current| current.keep != request.keep) {
             let count = preview(&request, current.is_none(), client, output).await;
             expiring = expiring.zip(count).map(|(sum, count)| sum + count);

@@ -1,5 +1,6 @@
 //! Executes the steps of a deployment plan through the node's API.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -12,72 +13,124 @@ use super::existing::Existing;
 use super::rollout::Rollout;
 use super::step::{Change, Step};
 use super::writer::Writer;
-use crate::commands::objects::ObjectKind;
+use crate::commands::objects::{Failures, ObjectKind};
 use crate::commands::output::Output;
 use crate::commands::service::{Reloading, WaitArgs};
 
-/// Executes all steps and waits until the services are running.
-///
+/// A planned deployment.
+pub(super) struct Deployment<'a> {
+    pub(super) name: &'a str,
+    pub(super) stack: &'a Stack,
+    pub(super) existing: Existing,
+    pub(super) steps: Vec<Step>,
+    pub(super) wait: WaitArgs,
+}
+
+impl Deployment<'_> {
+    /// Makes all writes of [`Self::run`] on a copy of the cluster's state, as if every service converged at once.
+    pub(super) async fn preview(&self, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+        let client = &client.open_preview().await?.in_deployment(self.name);
+        let mut writer = Writer::new(self.name, self.stack, &self.existing, true, client);
+        let services = self.prepare(&mut writer, output).await?;
+        self.write_at_once(services, &mut writer, output).await?;
+
+        if !self.wait.detach && self.steps.iter().any(is_late) {
+            client.assume_converged(self.name).await?;
+        }
+        self.remove_unused(writer.failures, client, output).await.map(drop)
+    }
+
+    /// Executes all steps and waits until the services are running.
+    pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+        let Self { name, stack, existing, steps, wait } = self;
+        let client = &client.in_deployment(name);
+        let reloading = if wait.detach { Vec::new() } else { reloading(steps, existing, client).await? };
+        let mut writer = Writer::new(name, stack, existing, wait.detach, client);
+        let services = self.prepare(&mut writer, output).await?;
+
+        let mut code = if wait.detach {
+            self.write_at_once(services, &mut writer, output).await?;
+            ExitCode::SUCCESS
+        } else {
+            Rollout::new(services, name, stack, existing, *wait, client).run(&mut writer, output).await?
+        };
+
+        let deployed_at = Instant::now();
+        for service in &reloading {
+            if code == ExitCode::SUCCESS {
+                code = service.watch("its files", deployed_at, wait.timeout, client, output).await?;
+            }
+        }
+
+        if code != ExitCode::SUCCESS {
+            if writer.has_unpruned() || steps.iter().any(is_late) {
+                output
+                    .note("Unused objects were not removed. When the stack is running, deploy it again with --prune.");
+            }
+            let _ = writer.failures.done()?;
+            return Ok(code);
+        }
+        self.remove_unused(writer.failures, client, output).await
+    }
+
+    /// Executes or queues the steps that precede the services. Returns the steps that deploy a service.
+    async fn prepare(&self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<Vec<Step>> {
+        let mut services = Vec::new();
+        for step in self.steps.iter().filter(|step| !is_late(step)) {
+            services.extend(writer.prepare(step.clone(), output).await?);
+        }
+        Ok(services)
+    }
+
+    /// Writes the services in the order of their dependencies, without waiting for any task.
+    async fn write_at_once(
+        &self,
+        mut services: Vec<Step>,
+        writer: &mut Writer<'_>,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
+        while !services.is_empty() {
+            let unwritten: BTreeSet<String> = services.iter().map(|step| step.name.clone()).collect();
+            let is_ready = |step: &mut Step| {
+                let mut dependencies = self.stack.dependencies.get(&step.name).into_iter().flatten();
+                dependencies.all(|dependency| !unwritten.contains(&dependency.service))
+            };
+            let ready: Vec<Step> = services.extract_if(.., is_ready).collect();
+            assert!(!ready.is_empty(), "Compose files with a cycle of dependencies are rejected");
+
+            for step in ready {
+                writer.deploy(step, output).await?;
+            }
+        }
+        writer.finish(output).await
+    }
+
+    async fn remove_unused(
+        &self,
+        mut failures: Failures,
+        client: &Client,
+        output: &mut Output,
+    ) -> anyhow::Result<ExitCode> {
+        for step in self.steps.iter().filter(|step| is_late(step)) {
+            match remove(step, client, output).await {
+                Ok(()) => {}
+                Err(error) if self.wait.detach && is_in_use(&error) => output.note(&format!(
+                    "The {} {} was not removed because services that are being updated still use it. Deploy the \
+                     stack again with --prune.",
+                    step.kind.word(),
+                    step.name
+                )),
+                Err(error) => failures.add(error, output),
+            }
+        }
+        failures.done()
+    }
+}
+
 /// Unused secrets, configs and networks are removed last. The old tasks need them until the update has finished, and a
 /// rollback needs them too.
-pub(super) async fn deploy(
-    steps: Vec<Step>,
-    name: &str,
-    stack: &Stack,
-    existing: &Existing,
-    wait: WaitArgs,
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<ExitCode> {
-    let is_late = |step: &Step| matches!(step.change, Change::Remove { .. }) && step.kind != ObjectKind::Service;
-    let (late, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_late);
-    let reloading = if wait.detach { Vec::new() } else { reloading(&steps, existing, client).await? };
-    let mut writer = Writer::new(name, stack, existing, wait.detach, client);
-    let mut services = Vec::new();
-    for step in steps {
-        services.extend(writer.prepare(step, output).await?);
-    }
-
-    let mut code = if wait.detach {
-        for step in services {
-            writer.deploy(step, output).await?;
-        }
-        writer.finish(output).await?;
-        ExitCode::SUCCESS
-    } else {
-        Rollout::new(services, name, stack, existing, wait, client).run(&mut writer, output).await?
-    };
-
-    let deployed_at = Instant::now();
-    for service in &reloading {
-        if code == ExitCode::SUCCESS {
-            code = service.watch("its files", deployed_at, wait.timeout, client, output).await?;
-        }
-    }
-
-    let has_unused = writer.has_unpruned() || !late.is_empty();
-    let mut failures = writer.failures;
-    if code != ExitCode::SUCCESS {
-        if has_unused {
-            output.note("Unused objects were not removed. When the stack is running, deploy it again with --prune.");
-        }
-        let _ = failures.done()?;
-        return Ok(code);
-    }
-
-    for step in &late {
-        match remove(step, client, output).await {
-            Ok(()) => {}
-            Err(error) if wait.detach && is_in_use(&error) => output.note(&format!(
-"The {} {} was not removed because services that are being updated still use it. Deploy the stack again \
-                 with --prune.",
-                step.kind.word(),
-                step.name
-            )),
-            Err(error) => failures.add(error, output),
-        }
-    }
-    failures.done()
+fn is_late(step: &Step) -> bool {
+    matches!(step.change, Change::Remove { .. }) && step.kind != ObjectKind::Service
 }
 
 /// Returns the services that may reload a secret or config during the deployment.

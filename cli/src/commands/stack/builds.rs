@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use shoal_api::preview::UNBUILT_DIGEST;
 use shoal_client::Client;
 use shoal_compose::{IMAGE_LABEL, Stack};
 use shoal_images::Reference;
@@ -18,13 +19,15 @@ pub(super) async fn run(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut by_tag: BTreeMap<Reference, String> = BTreeMap::new();
-    for (image, instructions) in &stack.builds {
-        if args.dry_run {
+    if args.dry_run {
+        for image in stack.builds.keys() {
             output.line(&format!("build   image    {image}  (its services are updated if the image changes)"))?;
-            continue;
         }
+        return unbuilt(stack);
+    }
 
+    let mut by_tag = BTreeMap::new();
+    for (image, instructions) in &stack.builds {
         output.line(&format!("build   image    {image}"))?;
         let built = build(instructions, args.wait.quiet, client, output).await;
         let id = built.with_context(|| format!("cannot build {image}, so nothing was deployed"))?;
@@ -38,6 +41,19 @@ pub(super) async fn run(
         }
     }
 
+    Ok(by_name(stack, &by_tag))
+}
+
+/// Like [`run`], but builds nothing, and returns a digest that only a preview accepts.
+pub(super) fn unbuilt(stack: &Stack) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut by_tag = BTreeMap::new();
+    for tag in stack.builds.values().flat_map(|instructions| &instructions.tags) {
+        by_tag.insert(tag.parse()?, UNBUILT_DIGEST.to_owned());
+    }
+    Ok(by_name(stack, &by_tag))
+}
+
+fn by_name(stack: &Stack, by_tag: &BTreeMap<Reference, String>) -> BTreeMap<String, String> {
     let names = stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL));
-    Ok(names.filter_map(|name| Some((name.clone(), by_tag.get(&name.parse().ok()?)?.clone()))).collect())
+    names.filter_map(|name| Some((name.clone(), by_tag.get(&name.parse().ok()?)?.clone()))).collect()
 }

@@ -10,9 +10,8 @@ use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
 use shoal_api::cron;
-use shoal_api::labels::{self, Place, without_effect};
+use shoal_api::labels::{Place, without_effect};
 use shoal_api::timestamp::now_ms;
-use shoal_client::Client;
 use shoal_compose::{ComposeError, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 use super::name::StackName;
@@ -55,27 +54,6 @@ fn validate_offline(spec: &ServiceSpec) -> Result<(), String> {
 /// A client without the node's code leaves the checks to the node.
 #[cfg(not(feature = "node"))]
 fn validate_offline(_: &ServiceSpec) -> Result<(), String> {
-    Ok(())
-}
-
-/// Has the node validate all services before anything is deployed. Some checks need the existing services, and
-/// the node can run another release than this client.
-pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::Result<()> {
-    // The node would check these objects only as the deployment creates them.
-    for network in &stack.networks {
-        labels::check(Place::Network, &network.name, &network.labels, [])?;
-    }
-    for secret in &stack.secrets {
-        labels::check(Place::Secret, &secret.name, &secret.labels, [])?;
-    }
-    for config in &stack.configs {
-        labels::check(Place::Config, &config.name, &config.labels, [])?;
-    }
-
-    for spec in &stack.services {
-        let name = spec.name.as_deref().unwrap_or_default();
-        client.validate_service(spec).await.with_context(|| format!("service {name}"))?;
-    }
     Ok(())
 }
 

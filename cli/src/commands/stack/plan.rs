@@ -9,9 +9,9 @@ use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateSta
 use shoal_compose::{Condition, IMAGE_LABEL, Network, SecretOrConfig, Stack, is_scheduled};
 use shoal_images::Reference;
 
+use super::diff;
 use super::existing::{Existing, Owned, stack_of};
 use super::step::{Change, Step};
-use super::{diff, ports};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
 use crate::commands::service::{Progress, force_update, image_of, is_job, reloads_files};
@@ -80,7 +80,6 @@ pub(super) fn deploy(
         }
     }
 
-    errors.extend(ports::conflicts(stack, name, existing, &steps));
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(steps)
 }

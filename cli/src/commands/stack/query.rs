@@ -12,7 +12,6 @@ use shoal_compose::{IMAGE_LABEL, NAMESPACE_LABEL, SecretOrConfig, Stack};
 
 use super::existing::{Existing, stack_of};
 use super::name::StackName;
-use super::ports;
 use crate::commands::data;
 use crate::commands::objects::ObjectKind;
 use crate::commands::output::Output;
@@ -25,7 +24,7 @@ const CONCURRENT_REQUESTS_MAX: usize = 8;
 pub(super) async fn existing(name: &StackName, stack: &Stack, client: &Client) -> anyhow::Result<Existing> {
     let secrets = data(DataKind::Secret, name, &stack.secrets, client).await?;
     let configs = data(DataKind::Config, name, &stack.configs, client).await?;
-    let services = relevant_services(name, stack, client).await?;
+    let services = relevant_services(name, client).await?;
 
     let mut existing = Existing::new(networks(client).await?, secrets, configs, services);
     existing.tasks = tasks(name.as_str(), client).await?;
@@ -74,12 +73,8 @@ pub(super) async fn objects_of(name: &StackName, client: &Client) -> anyhow::Res
     Ok(Existing::new(networks(client).await?, secrets, configs, services))
 }
 
-/// Fetches the services of the stack, and the services whose name or port the stack could claim.
-async fn relevant_services(name: &StackName, stack: &Stack, client: &Client) -> anyhow::Result<Vec<Service>> {
-    if stack.services.iter().any(ports::claims_any) {
-        return Ok(client.services_with_status(&Filters::none()).await?);
-    }
-
+/// Fetches the services of the stack, and the services whose name the stack could claim.
+async fn relevant_services(name: &StackName, client: &Client) -> anyhow::Result<Vec<Service>> {
     let mut found = client.services_with_status(&in_stack(name.as_str())).await?;
     found.extend(client.services_with_status(&Filters::by("name", &format!("{name}_"))).await?);
     Ok(found)

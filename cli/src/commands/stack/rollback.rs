@@ -34,6 +34,10 @@ pub(super) async fn run(args: &RollbackArgs, client: &Client, output: &mut Outpu
         output.warning(warning);
     }
     if args.dry_run {
+        client.require_current_release().await?;
+        for warning in client.preview_roll_back_stack(stack, &plan.deployment).await?.warnings {
+            output.warning(warning);
+        }
         return Ok(ExitCode::SUCCESS);
     }
 

@@ -2,29 +2,19 @@
 
 use anyhow::Context;
 use bollard::models::{MountType, ServiceSpec};
-use shoal_client::{Client, ClientError};
+use shoal_client::Client;
 use shoal_compose::Stack;
 
 use crate::commands::output::Output;
 
 /// Fails if a volume differs from the existing one, or services with common volumes cannot run on one node. Changes
 /// nothing.
-pub(super) async fn check(name: &str, stack: &Stack, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+pub(super) async fn check(name: &str, stack: &Stack, client: &Client) -> anyhow::Result<()> {
     let specs = mounters(stack);
-    if specs.is_empty() {
-        return Ok(());
+    if !specs.is_empty() {
+        client.validate_stack_volumes(name, &specs).await?;
     }
-
-    match client.validate_stack_volumes(name, &specs).await {
-        // A user who may only read can still see the plan of a dry run.
-        Err(error) if matches!(error, ClientError::NeedsNewerNode) || error.is_status(403) => {
-            if specs.len() > 1 {
-                output.warning(format!("cannot check that services with common volumes get the same node: {error}"));
-            }
-            Ok(())
-        }
-        checked => Ok(checked?),
-    }
+    Ok(())
 }
 
 /// Assigns the new volumes of a service to the node that has the volumes with which they must be mounted. Call this
@@ -37,19 +27,11 @@ pub(super) async fn place(
     output: &mut Output,
 ) -> anyhow::Result<()> {
     let Some(service) = spec.name.as_deref().filter(|_| mounts_named_volume(spec)) else { return Ok(()) };
-    match client.place_stack_volumes(name, service, &mounters(stack)).await {
-        // The check has warned about an earlier release.
-        Ok(None) | Err(ClientError::NeedsNewerNode) => {}
-        // An earlier release denies a deploy key every route that it does not know.
-        Err(error) if error.is_status(403) && is_unknown_to_node(name, client).await => {}
-        Ok(Some(stored)) => output.stored(&stored),
-        Err(error) => return Err(error).context(format!("cannot place the volumes of the service {service}")),
+    let placed = client.place_stack_volumes(name, service, &mounters(stack)).await;
+    if let Some(stored) = placed.with_context(|| format!("cannot place the volumes of the service {service}"))? {
+        output.stored(&stored);
     }
     Ok(())
-}
-
-async fn is_unknown_to_node(name: &str, client: &Client) -> bool {
-    client.validate_stack_volumes(name, &[]).await.is_err_and(|error| error.is_status(403))
 }
 
 /// Returns the services that mount named volumes, without their variables, which can make a request too large.

@@ -6,19 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskState};
 use shoal_api::error::ErrorCode;
-use shoal_client::Client;
 use shoal_client::options::Filters;
-use shoal_cluster::intent::model::canary::{ERROR_RATE_LABEL, REQUESTS_LABEL};
-use shoal_cluster::intent::model::service::https::{self, HTTPS_LABEL, Route};
+use shoal_client::{Client, ClientError};
 use shoal_compose::{Network, SecretOrConfig, Stack};
 
 use super::apply::remove;
-use super::existing::{Existing, stack_of};
+use super::claims::Moved;
+use super::existing::Existing;
 use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, runs_when_deployed};
-use super::ports::{self, PortHolders};
 use super::step::{Change, Step};
 use super::volumes;
 use crate::commands::objects::{Failures, ObjectKind};
@@ -46,7 +44,8 @@ pub(super) struct Writer<'a> {
     edited: Vec<(ObjectKind, SecretOrConfig)>,
     /// The steps that remove services and have not been executed yet.
     pruned: Vec<Step>,
-    holders: PortHolders,
+    /// The services that are no longer in the files, and that stay without `--prune`.
+    unpruned: BTreeSet<String>,
     /// The services whose own step has begun.
     written: BTreeSet<String>,
     /// The services that this deployment has changed ahead of their own step.
@@ -62,7 +61,6 @@ impl<'a> Writer<'a> {
         detach: bool,
         client: &'a Client,
     ) -> Self {
-        let own = existing.specs().filter(|spec| stack_of(spec.labels.as_ref()) == Some(name));
         Self {
             name,
             stack,
@@ -72,7 +70,7 @@ impl<'a> Writer<'a> {
             created: BTreeMap::new(),
             edited: Vec::new(),
             pruned: Vec::new(),
-            holders: PortHolders::new(own),
+            unpruned: BTreeSet::new(),
             written: BTreeSet::new(),
             touched: BTreeSet::new(),
             failures: Failures::default(),
@@ -82,16 +80,20 @@ impl<'a> Writer<'a> {
     /// Executes or queues a step that precedes the services. Returns the step if it deploys a service.
     pub(super) async fn prepare(&mut self, step: Step, output: &mut Output) -> anyhow::Result<Option<Step>> {
         let kind = step.kind;
-        let failed = failure_context(&step);
+        let failed = refusal(step.change.word(), step.kind, step.name.clone());
 
         match step.change {
             Change::Unchanged { .. } if kind != ObjectKind::Service => {}
+            Change::NotPruned if kind == ObjectKind::Service => drop(self.unpruned.insert(step.name)),
             Change::NotPruned => {}
             Change::CreateNetwork(declared) => {
-                network::create(&request(declared), self.client, output).await.context(failed)?;
+                let created = self.client.create_network(&request(declared)).await.map_err(failed)?;
+                if !created.warning.is_empty() {
+                    output.warning(created.warning);
+                }
             }
             Change::CreateData(blob) => {
-                let id = self.client.create_data(kind.data(), &spec(blob)).await.context(failed)?.id;
+                let id = self.client.create_data(kind.data(), &spec(blob)).await.map_err(failed)?.id;
                 self.created.insert((kind, step.name), id);
             }
             Change::CompareData { id, version, blob } | Change::LabelData { id, version, blob } => {
@@ -99,13 +101,13 @@ impl<'a> Writer<'a> {
                     Err(error) if error.has_code(ErrorCode::Immutable) => {
                         bail!(changed_contents_error(kind, &step.name))
                     }
-                    done => done.context(failed)?,
+                    done => done.map_err(failed)?,
                 }
             }
             Change::ReplaceData { id, version, blob, same_labels } => {
                 if !same_labels {
                     let labels = SecretSpec { data: None, ..spec(blob.clone()) };
-                    self.client.update_data(kind.data(), &id, version, &labels).await.context(failed)?;
+                    self.client.update_data(kind.data(), &id, version, &labels).await.map_err(failed)?;
                 }
                 self.edited.push((kind, blob));
             }
@@ -120,7 +122,7 @@ impl<'a> Writer<'a> {
 
     /// Deploys one service, after the changes that it needs. Returns the service's ID.
     pub(super) async fn deploy(&mut self, step: Step, output: &mut Output) -> anyhow::Result<String> {
-        let failed = failure_context(&step);
+        let failed = refusal(step.change.word(), step.kind, step.name.clone());
         let stack = self.stack;
         let declared = stack.services.iter().find(|spec| spec.name.as_ref() == Some(&step.name));
         let is_mounted = |kind, name: &str| declared.is_some_and(|spec| mounts_file(spec, kind, name));
@@ -133,23 +135,21 @@ impl<'a> Writer<'a> {
         match step.change {
             Change::CreateService(spec) => {
                 self.remove_predecessors(&spec, output).await?;
-                self.take_ports(&spec, output).await?;
-                self.take_routes(&spec, output).await?;
+                self.take_claims(&spec, output).await?;
 
                 let client = logins::logged_in(self.client, image_of(&spec)).await;
-                let created = client.create_service(&self.with_ids(*spec)).await.context(failed)?;
+                let created = client.create_service(&self.with_ids(*spec)).await.map_err(failed)?;
                 output.stored(&created.stored);
                 Ok(created.id)
             }
             Change::UpdateService { id, mut version, mut spec } => {
-                self.take_ports(&spec, output).await?;
-                self.take_routes(&spec, output).await?;
+                self.take_claims(&spec, output).await?;
                 if self.touched.contains(&step.name) {
                     version = self.catch_up(&id, &mut spec).await?;
                 }
 
                 let client = logins::logged_in(self.client, image_of(&spec)).await;
-                let stored = client.deploy_service(&id, version, &self.with_ids(*spec)).await.context(failed)?;
+                let stored = client.deploy_service(&id, version, &self.with_ids(*spec)).await.map_err(failed)?;
                 output.stored(&stored);
                 Ok(id)
             }
@@ -157,7 +157,7 @@ impl<'a> Writer<'a> {
                 if self.touched.contains(&step.name) || self.existing.outdated.iter().any(|file| file.service_id == id)
                 {
                     self.touched.insert(step.name);
-                    self.renew_contents(&id, output).await.context(failed)?;
+                    self.renew_contents(&id, output).await.map_err(failed)?;
                 }
                 Ok(id)
             }
@@ -166,7 +166,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Gives a service the current version of its secrets and configs, unless the node has already done that.
-    async fn renew_contents(&self, id: &str, output: &mut Output) -> anyhow::Result<()> {
+    async fn renew_contents(&self, id: &str, output: &mut Output) -> Result<(), ClientError> {
         if self.client.outdated_files(self.name).await?.iter().any(|file| file.service_id == id) {
             let service = self.client.service(id).await?;
             let version = service.version.and_then(|version| version.index).unwrap_or_default();
@@ -184,7 +184,6 @@ impl<'a> Writer<'a> {
     /// Removes the services that are no longer in the files.
     pub(super) async fn prune(&mut self, output: &mut Output) {
         for step in std::mem::take(&mut self.pruned) {
-            self.holders.forget(&step.name);
             if let Err(error) = remove(&step, self.client, output).await {
                 self.failures.add(error, output);
             }
@@ -233,44 +232,30 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Removes the ports that a service is about to publish from the stack's other services. Their tasks keep running.
-    async fn take_ports(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
-        for (holder, released) in self.holders.take(spec) {
-            let release = |spec: &mut ServiceSpec| {
-                ports::release(spec, &released);
-                Ok(())
-            };
-            let changed = service::change(self.client, output, &holder, release).await;
-            changed.with_context(|| format!("cannot move a published port away from the service {holder}"))?;
-            self.touched.insert(holder);
-        }
-        Ok(())
-    }
-
-    /// Removes the routes that a service is about to claim from the services that lose them later in this deployment.
-    async fn take_routes(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
+    /// Takes the ports and routes that a service is about to claim from the services that lose them later in this
+    /// deployment. Their tasks keep running.
+    async fn take_claims(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
         let existing = self.existing;
-        let wanted = routes(spec);
-
         for old in existing.specs() {
             let Some(holder) = old.name.as_ref().filter(|name| !self.written.contains(*name)) else { continue };
-            let kept = match self.stack.services.iter().find(|declared| declared.name == old.name) {
-                Some(declared) => routes(declared),
-                None if self.pruned.iter().any(|step| step.name == *holder) => BTreeSet::new(),
-                None => continue,
-            };
-            let moved = &(&routes(old) & &wanted) - &kept;
-            if moved.is_empty() {
-                continue;
-            }
+            let next = self.stack.services.iter().find(|declared| declared.name == old.name);
+            let moved = Moved::between(old, next, spec);
+            let Some(claim) = moved.describe() else { continue };
 
-            let release = |spec: &mut ServiceSpec| {
-                release_routes(spec, &moved);
-                Ok(())
-            };
-            let changed = service::change(self.client, output, holder, release).await;
-            changed.with_context(|| format!("cannot move an HTTPS route away from the service {holder}"))?;
-            self.touched.insert(holder.clone());
+            ensure!(
+                !self.unpruned.contains(holder),
+                "the service {} needs {claim} of the service {holder}: deploy with --prune to remove that service",
+                spec.name.as_deref().unwrap_or_default()
+            );
+            if next.is_some() || self.pruned.iter().any(|step| step.name == *holder) {
+                let release = |spec: &mut ServiceSpec| {
+                    moved.release(spec);
+                    Ok(())
+                };
+                let changed = service::change(self.client, output, holder, release).await;
+                changed.with_context(|| format!("cannot move {claim} away from the service {holder}"))?;
+                self.touched.insert(holder.clone());
+            }
         }
         Ok(())
     }
@@ -285,7 +270,6 @@ impl<'a> Writer<'a> {
         self.pruned = others;
 
         for step in &predecessors {
-            self.holders.forget(&step.name);
             remove(step, self.client, output).await?;
         }
         for step in predecessors.iter().filter(|_| !self.detach) {
@@ -342,28 +326,16 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn failure_context(step: &Step) -> String {
-    format!("cannot {} the {} {}", step.change.word(), step.kind.word(), step.name)
-}
-
-/// Returns the HTTPS routes of a service. An invalid label has none, and the node reports it.
-fn routes(spec: &ServiceSpec) -> BTreeSet<Route> {
-    let label = spec.labels.as_ref().and_then(|labels| labels.get(HTTPS_LABEL));
-    label.and_then(|label| https::parse(label).ok()).into_iter().flatten().map(|(route, _)| route).collect()
-}
-
-fn release_routes(spec: &mut ServiceSpec, moved: &BTreeSet<Route>) {
-    let labels = spec.labels.get_or_insert_default();
-    let Some(label) = labels.remove(HTTPS_LABEL) else { return };
-    let is_moved = |text: &str| https::parse(text).is_ok_and(|all| all.iter().any(|(route, _)| moved.contains(route)));
-    let kept: Vec<&str> = label.split(',').filter(|text| !is_moved(text)).collect();
-
-    if kept.is_empty() {
-        // The node rejects these labels on a service without routes.
-        labels.remove(ERROR_RATE_LABEL);
-        labels.remove(REQUESTS_LABEL);
-    } else {
-        labels.insert(HTTPS_LABEL.to_owned(), kept.join(","));
+/// Returns a function that names the step in its error. Some errors of the node begin with the object's name already.
+fn refusal(verb: &'static str, kind: ObjectKind, name: String) -> impl FnOnce(ClientError) -> anyhow::Error {
+    move |mut error| {
+        let object = format!("{} {name}", kind.word());
+        if let ClientError::Rejected { message, .. } = &mut error
+            && let Some(rest) = message.strip_prefix(&format!("{object}: "))
+        {
+            *message = rest.to_owned();
+        }
+        anyhow::Error::new(error).context(format!("cannot {verb} the {object}"))
     }
 }
 
@@ -399,27 +371,5 @@ fn spec(blob: SecretOrConfig) -> SecretSpec {
         labels: Some(blob.labels),
         templating: data::templating(blob.template_driver),
         ..data::spec(blob.name, &bytes)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn labelled(labels: &serde_json::Value) -> ServiceSpec {
-        serde_json::from_value(json!({ "Labels": labels })).unwrap()
-    }
-
-    #[test]
-    fn service_releases_only_the_routes_that_move() {
-        let mut old = labelled(&json!({ HTTPS_LABEL: "a.test:80, B.test/:80", ERROR_RATE_LABEL: "5%" }));
-        release_routes(&mut old, &routes(&labelled(&json!({ HTTPS_LABEL: "b.test:8080" }))));
-        assert_eq!(old, labelled(&json!({ HTTPS_LABEL: "a.test:80", ERROR_RATE_LABEL: "5%" })));
-
-        let rest = routes(&old);
-        release_routes(&mut old, &rest);
-        assert_eq!(old, labelled(&json!({})));
     }
 }

@@ -3,6 +3,7 @@
 use anyhow::{Context, bail, ensure};
 use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, subject};
 use shoal_api::snapshot::PAUSE_MAX;
+use shoal_api::status::Stored;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
 use shoal_cluster::intent::model::schedule::Schedule;
@@ -144,6 +145,11 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
 
     if target.has_quoted_password() {
         warnings.push(QUOTED_PASSWORD.to_owned());
+    }
+
+    // The next step creates the repository.
+    if cluster.is_preview() {
+        return Ok(Changed { schedules: Vec::new(), warnings, stored: Stored { warnings: None, stored_on: 0 } });
     }
 
     let mut spec = BackupSpec { target: target.name.clone(), volume, cron, timezone, keep, pause_ms, verify_ms };

@@ -213,6 +213,7 @@ const PREVIEWED: &[&str] = &[
     "POST /configs/create",
     "POST /configs/{}/update",
     "POST /nodes/{}/update",
+    "POST /shoal/backups/schedules",
     "POST /shoal/secrets/{}",
     "POST /shoal/configs/{}",
     "POST /shoal/stacks/{}/rollback",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRef, Request, State};
-use axum::http::{Extensions, Method, StatusCode};
+use axum::http::{Extensions, Method, StatusCode, Uri};
 use axum::middleware::{from_fn, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -91,24 +91,29 @@ impl PreviewApi {
             }
         };
 
+        let (method, uri) = (request.method().clone(), request.uri().clone());
         let response = handle_as(caller.permissions, &self.node.images, self.paths.clone(), request).await;
-        self.audit_tested_secrets(caller.name).await;
+
+        // A preview is no change, but it must not be a way to probe permissions or secrets without a trace.
+        if response.status() == StatusCode::FORBIDDEN {
+            self.audit(caller.name.clone(), method, uri, response.status()).await;
+        }
+        for secret in self.copy.take_tested_secrets() {
+            let uri = format!("/shoal/secrets/{secret}/compare").parse().expect("a name is a valid segment");
+            self.audit(caller.name.clone(), Method::POST, uri, StatusCode::OK).await;
+        }
         response
     }
 
-    /// Records a comparison for each secret whose contents have affected the response. A client that may deploy a stack
-    /// can test guesses of its secrets, but never without a trace.
-    async fn audit_tested_secrets(&self, caller: Option<String>) {
-        let containers = ContainerAccess::from_ref(&self.node);
-        for secret in self.copy.take_tested_secrets() {
-            let mut comparison = Request::new(Body::empty());
-            *comparison.method_mut() = Method::POST;
-            *comparison.uri_mut() = format!("/shoal/secrets/{secret}/compare").parse().expect("a name suits a path");
-            *comparison.extensions_mut() = self.client.clone();
+    async fn audit(&self, caller: Option<String>, method: Method, uri: Uri, status: StatusCode) {
+        let mut request = Request::new(Body::empty());
+        *request.method_mut() = method;
+        *request.uri_mut() = uri;
+        *request.extensions_mut() = self.client.clone();
 
-            let done = |_| std::future::ready(StatusCode::OK.into_response());
-            audit::record(&self.node.monitoring.audit, &containers, caller.clone(), comparison, done).await;
-        }
+        let containers = ContainerAccess::from_ref(&self.node);
+        let respond = |_| std::future::ready(status.into_response());
+        audit::record(&self.node.monitoring.audit, &containers, caller, request, respond).await;
     }
 }
 

@@ -56,7 +56,7 @@ async fn serve(upgrade: OnUpgrade, router: Router) -> hyper::Result<()> {
 /// The part of a write's response that a preview passes on.
 #[derive(Deserialize)]
 struct Warnings {
-    #[serde(rename = "Warnings", default)]
+    #[serde(alias = "Warnings", default)]
     warnings: Option<Vec<String>>,
 }
 

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use axum::http::Method;
 use serde_json::Value;
+use shoal_client::Client;
 
 use super::cluster::TestCluster;
 use super::{ask, names};
@@ -47,40 +48,44 @@ configs: { conf: { content: "a = 1" } }
 "#;
 
 /// A test cluster with a directory for its socket and for input files.
-struct Cli {
-    cluster: TestCluster,
+pub(super) struct Cli {
+    pub(super) cluster: TestCluster,
     folder: tempfile::TempDir,
 }
 
 impl Cli {
     /// Runs a command line. `DIR` is replaced with the test directory.
-    async fn run(&self, line: &str) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(&self, line: &str) -> anyhow::Result<ExitCode> {
         let folder = self.folder.path().to_str().unwrap();
         let line = line.replacen("shoal", "shoal --socket DIR/shoal.sock", 1);
         let words = line.split_whitespace().map(|word| word.replace("DIR", folder)).collect();
         tokio::task::spawn_blocking(|| shoal_cli::run(words)).await.unwrap()
     }
 
-    async fn succeeds(&self, line: &str) {
+    pub(super) async fn succeeds(&self, line: &str) {
         let done = self.run(line).await;
         assert_eq!(done.as_ref().ok(), Some(&ExitCode::SUCCESS), "{line}: {done:?}");
     }
 
-    async fn fails_with(&self, line: &str, part: &str) {
+    pub(super) async fn fails_with(&self, line: &str, part: &str) {
         let error = format!("{:#}", self.run(line).await.unwrap_err());
         assert!(error.contains(part), "{line}: {error}");
     }
 
-    async fn get(&self, path: &str) -> Value {
+    pub(super) async fn get(&self, path: &str) -> Value {
         ask(&self.cluster, Method::GET, path, "").await.1
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub(super) async fn client(&self) -> Client {
+        Client::connect(&self.folder.path().join("shoal.sock")).await.unwrap()
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) {
         std::fs::write(self.folder.path().join(name), text).unwrap();
     }
 }
 
-async fn served(test: impl AsyncFnOnce(&Cli)) {
+pub(super) async fn served(test: impl AsyncFnOnce(&Cli)) {
     let cli = Cli { cluster: TestCluster::running(), folder: tempfile::tempdir().unwrap() };
     let socket: &Path = &cli.folder.path().join("shoal.sock");
     let bound = crate::bind(socket).await.unwrap();

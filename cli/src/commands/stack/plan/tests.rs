@@ -310,15 +310,6 @@ fn edited_config_affects_each_kind_of_service() {
 }
 
 #[test]
-fn port_moves_only_from_a_service_that_changes() {
-    let before = "services: { old: { image: a, ports: ['81:80'] } }";
-    let after = before.replace("old", "new");
-    assert!(plan_error(&after, &deployed(before)).ends_with("deploy with --prune to remove that service"));
-    deploy(&stack(&after), "shop", &deployed(before), PlanOptions { prune: true }).unwrap();
-    plan("services: { old: { image: a }, new: { image: a, ports: ['81:80'] } }", &deployed(before)).unwrap();
-}
-
-#[test]
 fn undeclared_objects_stay_without_prune() {
     let less = "services: { db: { image: db } }";
     let steps = plan(less, &deployed(SHOP)).unwrap();

@@ -93,14 +93,15 @@ pub(in crate::backups) async fn run(
         }
     }
     if request.is_dry_run {
-        let failures = steps.iter().filter(|step| matches!(step.action, Action::Fail)).count();
+        let mut copy = node.clone();
+        copy.volumes.cluster = node.cluster().open_preview().await?;
+        let failures = Recovery::new(&copy, chosen, progress, &state).preview(steps).await;
         ensure!(failures == 0, "{failures} object(s) cannot be restored");
         return Ok(Vec::new());
     }
 
     let restored = images::restore(node, &state.images, source.restic.archive(backup)?).await;
-    let (missing, services) = Default::default();
-    let mut recovery = Recovery { node, chosen, progress, state: &state, missing, services, failures: 0 };
+    let mut recovery = Recovery::new(node, chosen, progress, &state);
     match restored {
         Ok(()) => progress.step(format!("Restored {} image(s)", state.images.len())),
         // All backups share the pieces of an image, so one damaged piece would make the whole cluster unrecoverable.
@@ -120,7 +121,34 @@ pub(in crate::backups) async fn run(
     Ok(recovery.services)
 }
 
-impl Recovery<'_> {
+impl<'a> Recovery<'a> {
+    fn new(node: &'a BackupAccess, chosen: &'a Chosen, progress: &'a Progress, state: &'a State) -> Self {
+        Self { node, chosen, progress, state, missing: BTreeSet::new(), services: Vec::new(), failures: 0 }
+    }
+
+    /// Runs the steps that only write to intent, on a copy. Returns the number of objects that cannot be restored.
+    async fn preview(mut self, steps: Vec<Step<'_>>) -> usize {
+        assert!(self.node.cluster().is_preview());
+        for Step { kind, name, action, provides, .. } in steps {
+            let result = match action {
+                Action::Create(command) | Action::Update(command) => self.apply(*command).await,
+                Action::Service { saved, can_start } => self.restore_service(saved, can_start).await,
+                // The plan has shown the reason.
+                Action::Fail => {
+                    self.failures += 1;
+                    self.missing.extend(provides);
+                    continue;
+                }
+                Action::Volume(_) | Action::Schedule(_) | Action::Leave | Action::Skip => continue,
+            };
+            if let Err(error) = result {
+                self.failures += 1;
+                self.progress.warn(format!("cannot restore {kind} {name}: {error:#}"));
+            }
+        }
+        self.failures
+    }
+
     async fn execute(&mut self, Step { kind, name, action, note, provides }: Step<'_>) {
         let object = format!("{kind} {name}");
         let result = match action {
