@@ -157,6 +157,7 @@ impl Attempt {
         open: &mut OpenRequest,
         late: impl Future<Output = Option<StatusCode>> + Send + 'static,
     ) {
+        open.record.is_slow = self.is_slow(open);
         let task = Arc::clone(&self.task);
         let is_judged = self.waits_since().is_some_and(|since| self.judge_silence(since, open, late));
         if !is_judged {
@@ -219,6 +220,12 @@ impl Attempt {
 
     fn fail(&self, failure: Failure, source: Source, now: Instant) {
         self.task.outliers.lock().record_failure(self.task.address, Some(source), failure, self.sent, now);
+    }
+
+    /// Returns `true` if the client has waited long for the headers by now. The time of its upload does not count.
+    pub(crate) fn is_slow(&self, open: &OpenRequest) -> bool {
+        let since = if matches!(self.wait, Wait::FromStart) { Some(open.record.started) } else { self.waits_since() };
+        since.is_some_and(|since| since.elapsed() >= open.connection.shared.limits.slow)
     }
 
     fn waits_since(&self) -> Option<Instant> {

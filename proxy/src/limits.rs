@@ -32,6 +32,8 @@ pub struct Limits {
     pub ejection: Duration,
     /// How long a silent task has to respond after its client has left, before the request counts as a hang.
     pub hang: Duration,
+    /// How long a client must wait for the headers of a response, so that the request is logged as slow.
+    pub slow: Duration,
     /// How long a task has to answer `Expect: 100-continue` before it gets the body anyway.
     pub expect: Duration,
     /// How long a retiring proxy keeps an idle connection open, so that a request that is on its way is not lost.
@@ -51,6 +53,7 @@ impl Default for Limits {
             connect: Duration::from_secs(2),
             ejection: Duration::from_secs(5),
             hang: Duration::from_secs(15),
+            slow: Duration::from_secs(1),
             expect: Duration::from_secs(1),
             retire_idle: Duration::from_secs(2),
         }

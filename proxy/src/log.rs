@@ -1,4 +1,5 @@
-//! The access log and the error log, with one JSON object on each line. Every error is in both logs.
+//! The access log and the error log, with one JSON object on each line. Every error is in both logs, and
+//! every slow request is in the access log. Slow requests therefore never push an error out.
 //!
 //! Requests only append to a buffer, which another thread writes. A slow or full disk loses entries, but delays no
 //! request.
@@ -94,7 +95,7 @@ impl Log {
         };
         if record.is_failure() {
             self.add(&record.line(), Kind::Errors);
-        } else if is_wanted {
+        } else if is_wanted || record.is_slow {
             self.add(&record.line(), Kind::Access);
         }
     }
@@ -108,7 +109,7 @@ impl Log {
 
     /// Logs a failure of the proxy that belongs to no request.
     pub(crate) fn failure(&self, message: &str) {
-        self.add(&Line::without_request(None, message), Kind::Errors);
+        self.add(&Line::failure(message), Kind::Errors);
     }
 
     /// Returns the reason why the last write failed.
@@ -136,7 +137,7 @@ impl Log {
         std::mem::swap(batch, &mut *self.buffer.lock());
         if batch.lost > 0 {
             let message = format!("up to {} log entries were lost, because the disk was full or too slow", batch.lost);
-            batch.push(&Line::without_request(None, &message), Kind::Errors);
+            batch.push(&Line::loss(&message), Kind::Errors);
         }
         if batch.access.is_empty() {
             return;

@@ -50,6 +50,9 @@ pub(crate) async fn handle(mut open: OpenRequest, mut request: Request<RequestBo
 
             let latency = open.record.started.elapsed();
             counters.count_response(response.status(), latency);
+            // The first test spares other requests a reading of the clock.
+            open.record.is_slow = latency >= open.connection.shared.limits.slow
+                && open.attempt.as_ref().is_some_and(|attempt| attempt.is_slow(&open));
             match open.attempt.take() {
                 Some(attempt) if is_from_task => open.delivery = attempt.respond(&response, latency, &mut open.record),
                 Some(attempt) => attempt.reject(response.status(), latency, &open.record),

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Not;
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
@@ -36,6 +37,7 @@ pub(crate) struct Record {
     pub(crate) error: Option<Cow<'static, str>>,
     /// Whether a task has failed, even if the status does not show it.
     has_task_failed: bool,
+    pub(crate) is_slow: bool,
     pub(crate) is_health_check: bool,
 }
 
@@ -65,6 +67,13 @@ pub(super) struct Line<'a> {
     user_agent: Cow<'a, str>,
     #[serde(skip_serializing_if = "str::is_empty")]
     error: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Not::not")]
+    is_failure: bool,
+    #[serde(skip_serializing_if = "Not::not")]
+    is_slow: bool,
+    /// Whether this entry reports that earlier entries were lost.
+    #[serde(skip_serializing_if = "Not::not")]
+    is_loss: bool,
 }
 
 impl Record {
@@ -85,6 +94,7 @@ impl Record {
             bytes: 0,
             error: None,
             has_task_failed: false,
+            is_slow: false,
             is_health_check: false,
         }
     }
@@ -133,6 +143,8 @@ impl Record {
             task_name: self.task.as_ref().map_or("", |task| &task.name),
             referer: header_text(self.referer.as_ref()),
             user_agent: header_text(self.user_agent.as_ref()),
+            is_failure: self.is_failure(),
+            is_slow: self.is_slow,
             ..Line::without_request(Some(self.client), error)
         }
     }
@@ -142,6 +154,14 @@ impl<'a> Line<'a> {
     pub(super) fn without_request(client: Option<IpAddr>, error: &'a str) -> Self {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         Self { time_ms, client, error: text(error, TEXT_BYTES_MAX), ..Self::default() }
+    }
+
+    pub(super) fn failure(error: &'a str) -> Self {
+        Self { is_failure: true, ..Self::without_request(None, error) }
+    }
+
+    pub(super) fn loss(error: &'a str) -> Self {
+        Self { is_loss: true, ..Self::failure(error) }
     }
 }
 

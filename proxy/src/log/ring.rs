@@ -60,6 +60,11 @@ impl Ring {
         started.or_else(|| sizes.iter().position(|size| *size == 0)).unwrap_or(0)
     }
 
+    /// Returns `true` if the log has reached its size limit, so that its oldest lines may have been overwritten.
+    pub fn is_full(&self) -> io::Result<bool> {
+        Ok(self.sizes()?.iter().filter(|size| **size >= self.full_bytes).count() >= FILES - 1)
+    }
+
     pub(super) fn append(&self, lines: &[u8]) -> io::Result<()> {
         if lines.is_empty() {
             return Ok(());
@@ -133,12 +138,14 @@ mod tests {
         let rings = [(); 2].map(|()| Ring { full_bytes: 100_000, ..Ring::create(&directory.0, Kind::Access).unwrap() });
         let lines: Vec<String> = (0..1_000).map(|number| format!("{number:999}")).collect();
 
+        assert!(!rings[0].is_full().unwrap());
         let mut position = None;
         for (batch, writer) in lines.chunks(7).zip(rings.iter().cycle()) {
             writer.append((batch.join("\n") + "\n").as_bytes()).unwrap();
             let (read, end) = read_lines(&rings[0], position);
             assert!(read == batch);
             position = Some(end);
+            assert!(rings[0].is_full().unwrap() || read_lines(&rings[0], None).0[0] == lines[0]);
         }
 
         let (kept, _) = read_lines(&rings[0], None);

@@ -87,3 +87,53 @@ fn max_forwards_is_counted() {
     assert_eq!(status(&manual.running, &request.replace('7', "0")), "200");
     assert_eq!(status(&manual.running, &get("*", "")), "400");
 }
+
+#[test]
+fn only_a_wait_for_the_headers_is_slow() {
+    let late = server(|stream| {
+        thread::sleep(SHORT);
+        let _ = stream.write_all(OK.as_bytes());
+    });
+    let running = start(&[late.address], Limits { slow: SHORT, ..Limits::default() });
+    assert_eq!(status(&running, &get("/events", "Accept: text/event-stream\r\n")), "200");
+    wait_until(|| running.proxy.connections() == 0);
+    assert_eq!(logged(&running, Kind::Access), [""; 0]);
+
+    let running = start(&[late.address], Limits { slow: SHORT, ..Limits::default() });
+    assert_eq!(status(&running, &get("/report", "")), "200");
+    wait_until(|| running.proxy.connections() == 0);
+    let [line] = logged(&running, Kind::Access).try_into().unwrap();
+    assert_has(&line, r#""is_slow":true"#);
+    assert_eq!(logged(&running, Kind::Errors), [""; 0]);
+}
+
+#[test]
+fn long_transfers_are_not_slow() {
+    let slow = Duration::from_secs(3);
+    let mut manual = Manual::start(Options::default());
+    manual.running = start(&[], Limits { slow, ..Limits::default() });
+    manual.change(|_| {});
+    let half = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\no";
+
+    let download = send(manual.running.http, &get("/video", ""));
+    let (_, mut downloaded) = manual.respond(half);
+    let offer = format!("GET / HTTP/1.1\r\n{HEADERS}Connection: upgrade\r\nUpgrade: websocket\r\n\r\n");
+    let mut socket = send(manual.running.http, &offer);
+    let switched = manual.respond("HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n");
+    assert_has(&head(&mut socket), " 101 ");
+    let mut upload = send(manual.running.http, request("POST", "a").trim_end_matches('a'));
+    let (_, mut uploaded) = manual.respond("");
+
+    thread::sleep(slow);
+    downloaded.write_all(b"k").unwrap();
+    upload.write_all(b"a").unwrap();
+    uploaded.read_exact(&mut [0]).unwrap();
+    uploaded.write_all(OK.as_bytes()).unwrap();
+    for client in [download, upload] {
+        assert!(rest(client).ends_with("ok"));
+    }
+
+    drop((socket, switched));
+    wait_until(|| manual.running.proxy.connections() == 0);
+    assert_eq!(logged(&manual.running, Kind::Access), [""; 0]);
+}
