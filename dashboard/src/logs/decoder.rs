@@ -1,5 +1,7 @@
 //! Splits Docker's log stream, with timestamps and details, into lines.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use bytes::{Buf, BytesMut};
 use shoal_api::services::NOTE_LABEL;
 use shoal_api::timestamp::{now_ms, rfc3339};
@@ -28,18 +30,33 @@ impl Line {
         Self { time: rfc3339(now_ms()), text, is_error: true, is_note: true, ..Self::default() }
     }
 
+    /// Returns a text by which lines are sorted, here and in the browser.
+    pub(super) fn order(&self) -> String {
+        format!("{} {}", self.time, self.task)
+    }
+
+    /// Identifies a line in a link, whichever filter has found it. Only equal lines have the same ID.
+    pub(super) fn id(&self) -> String {
+        let mut hasher = DefaultHasher::new();
+        (&self.task, &self.text).hash(&mut hasher);
+        format!("{}_{:x}", self.time, hasher.finish())
+    }
+
     fn parse(bytes: &[u8], is_error: bool) -> Self {
         let whole = String::from_utf8_lossy(bytes);
         let mut fields = whole.splitn(3, ' ');
         let time = fields.next().unwrap_or_default().to_owned();
         let labels = fields.next().unwrap_or_default().split(',');
+        let text = fields.next().unwrap_or_default().trim_end_matches(['\r', '\n']);
+        let is_note = labels.clone().any(|label| label.starts_with(NOTE_LABEL));
 
         Self {
             time,
             task: labels.clone().find_map(|label| label.strip_prefix(TASK_LABEL)).unwrap_or_default().to_owned(),
-            text: fields.next().unwrap_or_default().trim_end_matches(['\r', '\n']).to_owned(),
+            // The page names the author of a note in the place of the task.
+            text: if is_note { text.trim_prefix("shoal: ") } else { text }.to_owned(),
             is_error,
-            is_note: labels.clone().any(|label| label.starts_with(NOTE_LABEL)),
+            is_note,
         }
     }
 }
@@ -86,6 +103,13 @@ mod tests {
     fn expected(is_error: bool) -> Line {
         let text = "\x1b[1;31mred\x1b[0m  text\x1b[2J".to_owned();
         Line { time: "2026-01-01T00:00:00Z".to_owned(), task: "abc".to_owned(), text, is_error, is_note: false }
+    }
+
+    #[test]
+    fn note_does_not_repeat_its_author() {
+        for (labels, text) in [(format!("{NOTE_LABEL}=1"), "gone"), ("a=b".to_owned(), "shoal: gone")] {
+            assert_eq!(Line::parse(format!("TIME {labels} shoal: gone\n").as_bytes(), true).text, text);
+        }
     }
 
     #[test]

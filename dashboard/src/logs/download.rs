@@ -23,7 +23,8 @@ const CHUNK_LINES: usize = 64;
 
 pub(crate) async fn download(dashboard: &Dashboard, login: &Login, address: &Address) -> Response {
     let filter = match Filter::parse(address) {
-        Ok(filter) => filter,
+        // The file has the lines of all pages.
+        Ok(filter) => Filter { before: None, ..filter },
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
     if let Err(message) = filter.pattern().await {
@@ -66,7 +67,7 @@ fn format_line(line: &Line, names: &TaskNames) -> String {
 }
 
 /// Merges logs that are in order of time. Notes come as early as possible.
-fn merge(logs: Vec<Peekable<BoxStream<'static, Line>>>) -> impl Stream<Item = Line> {
+pub(super) fn merge(logs: Vec<Peekable<BoxStream<'static, Line>>>) -> impl Stream<Item = Line> {
     stream::unfold(logs, |mut logs| async move {
         let mut heads = Vec::new();
         for (position, log) in logs.iter_mut().enumerate() {

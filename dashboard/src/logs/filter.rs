@@ -13,20 +13,23 @@ use shoal_client::streams::Log;
 use shoal_sys::readers;
 
 use super::decoder::{Decoder, Line};
+use super::window::Position;
 use crate::address::Address;
 
 const TERM_CHARACTERS_MAX: usize = 200;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Filter {
     /// The regular expression that the nodes get.
-    expression: Option<String>,
+    pub(super) expression: Option<String>,
     pub(crate) context: u32,
     /// A slot number or a task ID.
-    task: Option<String>,
+    pub(super) task: Option<String>,
     /// Times since the Unix epoch.
     pub(crate) since: Option<Duration>,
     pub(crate) until: Option<Duration>,
+    /// The end of the page, unless it has the newest lines of the range.
+    pub(super) before: Option<Position>,
 }
 
 impl Filter {
@@ -39,8 +42,17 @@ impl Filter {
         }
 
         let is_regex = address.given("regex").is_some();
+        // A space at the end of a regular expression may be escaped or optional.
+        let term = if is_regex { address.get("q") } else { address.get("q").trim() };
+        let before = address.given("before").map(|text| {
+            Position::parse(text).filter(|end| time(&end.time).is_ok()).ok_or("The link to this page is damaged.")
+        });
         Ok(Self {
-            expression: address.given("q").map(|term| expression(term, is_regex)).transpose()?,
+            before: before.transpose()?,
+            expression: Some(term)
+                .filter(|term| !term.is_empty())
+                .map(|term| expression(term, is_regex))
+                .transpose()?,
             context: address.get("context").parse().unwrap_or(0).min(LOG_CONTEXT_MAX),
             task: address.given("task").map(str::to_owned),
             since,
@@ -62,9 +74,11 @@ impl Filter {
         source: LogSource<'_>,
         tail: Option<u64>,
     ) -> BoxStream<'static, Line> {
-        let [since, until] = [self.since, self.until].map(|time| time.map(seconds));
+        // The nodes leave out the lines at the time `until`.
+        let end = self.before.as_ref().and_then(|end| Some(time(&end.time).ok()? + Duration::from_nanos(1)));
+        let [since, until] = [self.since, end.or(self.until)].map(|time| time.map(seconds));
         let options = LogOptions {
-            follow: tail.is_some() && self.until.is_none(),
+            follow: tail.is_some() && until.is_none(),
             tail,
             since: since.as_deref(),
             until: until.as_deref(),
@@ -90,7 +104,7 @@ impl Filter {
     }
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+pub(super) fn time(text: &str) -> Result<Duration, String> {
     parse_time(text, since_epoch(), 0).ok_or_else(|| format!("{text:.40} is not a valid time."))
 }
 
@@ -125,14 +139,14 @@ mod tests {
 
     #[tokio::test]
     async fn term_is_literal_unless_asked() {
-        for (query, is_match) in [("q=Ä.c", false), ("q=Ä.c&regex=on", true), ("q=C(", true)] {
+        for (query, is_match) in [("q=Ä.c", false), ("q=Ä.c&regex=on", true), ("q=C(", true), ("q=bc+", true)] {
             assert_eq!(parse(query).await.unwrap().unwrap().is_match("äbc("), Ok(is_match), "{query}");
         }
     }
 
     #[tokio::test]
     async fn bad_input_is_an_error() {
-        for query in ["q=(&regex=on", r"q=\w{999}{999}&regex=on", "since=soon", "since=1h&until=2h"] {
+        for query in ["q=(&regex=on", r"q=\w{999}{999}&regex=on", "since=soon", "before=x_1", "since=1h&until=2h"] {
             assert!(parse(query).await.is_err(), "{query}");
         }
     }

@@ -9,7 +9,8 @@ use shoal_api::pattern::Pattern;
 
 use super::colours::{self, Style};
 
-const LINE_BYTES_MAX: usize = 4_096;
+/// How much of a line is shown, unless the user has chosen it.
+pub(super) const LINE_BYTES_MAX: usize = 4_096;
 /// How much of a long line is shown before a match that would otherwise be cut off.
 const CONTEXT_BYTES: usize = 200;
 /// The maximum number of matches and of style changes that are shown in one line.
@@ -27,10 +28,11 @@ pub(super) struct Split {
     pub(super) spans: Vec<Span>,
     /// Whether the whole line was searched without a match.
     pub(super) has_no_match: bool,
+    pub(super) is_cut: bool,
 }
 
 /// Looks for no further match after the deadline.
-pub(super) fn split(line: &str, pattern: Option<&Pattern>, deadline: Instant) -> Split {
+pub(super) fn split(line: &str, bytes_max: usize, pattern: Option<&Pattern>, deadline: Instant) -> Split {
     let (text, styles) = colours::parse(line);
     let found = pattern.into_iter().flat_map(|pattern| pattern.find(&text));
     let mut matches: Vec<Range<usize>> = Vec::new();
@@ -43,12 +45,10 @@ pub(super) fn split(line: &str, pattern: Option<&Pattern>, deadline: Instant) ->
     let has_no_match = matches.is_empty() && pattern.is_some_and(|pattern| text.len() <= pattern.find_bytes_max());
 
     let start = match matches.first() {
-        Some(first) if first.end > LINE_BYTES_MAX => {
-            text.floor_char_boundary(first.start.saturating_sub(CONTEXT_BYTES))
-        }
+        Some(first) if first.end > bytes_max => text.floor_char_boundary(first.start.saturating_sub(CONTEXT_BYTES)),
         _ => 0,
     };
-    let end = text.floor_char_boundary(start + LINE_BYTES_MAX);
+    let end = text.floor_char_boundary(start.saturating_add(bytes_max));
 
     let mut cuts: BTreeSet<usize> = styles.iter().take(STYLES_MAX).map(|(position, _)| *position).collect();
     cuts.extend(matches.iter().flat_map(|range| [range.start, range.end]).chain([start, end]));
@@ -64,7 +64,7 @@ pub(super) fn split(line: &str, pattern: Option<&Pattern>, deadline: Instant) ->
         });
     }
     spans.extend((end < text.len()).then(ellipsis));
-    Split { spans, has_no_match }
+    Split { spans, has_no_match, is_cut: end - start < text.len() }
 }
 
 fn ellipsis() -> Span {
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     fn search(line: &str, expression: &str) -> Split {
-        split(line, Some(&Pattern::new(expression).unwrap()), Instant::now())
+        split(line, LINE_BYTES_MAX, Some(&Pattern::new(expression).unwrap()), Instant::now())
     }
 
     #[test]
