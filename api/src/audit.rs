@@ -1,20 +1,11 @@
 //! The response to `GET /shoal/audit`.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of entries in one response.
-pub const ENTRIES_MAX: usize = 10_000;
+use crate::lists::Tail;
+use crate::search::Search;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AuditEntries {
-    /// The newest entries that match the request, oldest first.
-    pub entries: Vec<AuditEntry>,
-    /// The nodes whose newest entries may be missing, each with the reason.
-    pub unanswered: BTreeMap<String, String>,
-}
+pub type AuditEntries = Tail<AuditEntry>;
 
 /// One request to a node's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,17 +26,41 @@ pub struct AuditEntry {
     pub action: String,
     /// The name of the affected object. It is empty if the operation has no object.
     pub target: String,
-    /// The HTTP status of the response. Absent if the request is still running or was interrupted.
+    /// The HTTP status of the response, or 202 if the work went on after it. Absent if the request is still running or
+    /// was interrupted.
     pub status: Option<u16>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Unfinished,
+    /// The request has started work whose result the log does not know.
+    Started,
+    Ok,
+    Failed(u16),
+}
+
 impl AuditEntry {
+    pub fn outcome(&self) -> Outcome {
+        match self.status {
+            None => Outcome::Unfinished,
+            Some(202) => Outcome::Started,
+            Some(..400) => Outcome::Ok,
+            Some(status) => Outcome::Failed(status),
+        }
+    }
+
     /// Describes the outcome, such as `ok` or `failed (404)`.
     pub fn result(&self) -> String {
-        match self.status {
-            None => "unfinished".to_owned(),
-            Some(..400) => "ok".to_owned(),
-            Some(status) => format!("failed ({status})"),
+        match self.outcome() {
+            Outcome::Unfinished => "unfinished".to_owned(),
+            Outcome::Started => "started".to_owned(),
+            Outcome::Ok => "ok".to_owned(),
+            Outcome::Failed(status) => format!("failed ({status})"),
         }
+    }
+
+    pub fn matches(&self, search: &Search) -> bool {
+        search.matches([&*self.user, &self.node, &self.action, &self.target, &self.result()])
     }
 }

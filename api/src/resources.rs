@@ -83,6 +83,8 @@ pub struct StandaloneContainer {
     pub finished_ms: u64,
     /// The published ports, each as the port of the host and the port of the container.
     pub ports: Vec<(u16, u16)>,
+    /// The number of further ports.
+    pub more_ports: usize,
     /// Absent unless the container is running.
     pub usage: Option<TaskResources>,
 }

@@ -1,6 +1,7 @@
 //! The path and the query of a page.
 
 use axum::http::Uri;
+use shoal_api::search::Search;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Address {
@@ -36,16 +37,20 @@ impl Address {
         self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns a relative link to this page with one parameter replaced.
+    pub(crate) fn without(&self, name: &str) -> Self {
+        Self { path: self.path.clone(), query: self.query.iter().filter(|(key, _)| key != name).cloned().collect() }
+    }
+
+    /// Returns a relative link to this page with one parameter replaced. Any other list starts at its first page.
     pub(crate) fn with(&self, name: &str, value: &str) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
-        query.extend_pairs(self.query.iter().filter(|(key, _)| key != name)).append_pair(name, value);
+        query.extend_pairs(self.query.iter().filter(|(key, _)| key != name && key != "page"));
+        query.append_pair(name, value);
         format!("?{}", query.finish())
     }
 }
 
-/// Returns `true` if one of the texts contains a search term, in any ASCII letter case.
+/// Returns `true` if the texts contain all words of a search term.
 pub(crate) fn matches<'a>(term: &str, texts: impl IntoIterator<Item = &'a str>) -> bool {
-    let term = term.trim().to_ascii_lowercase();
-    term.is_empty() || texts.into_iter().any(|text| text.to_ascii_lowercase().contains(&term))
+    Search::new(term).matches(texts)
 }

@@ -36,7 +36,7 @@ const INTERVAL_PER_TASK: Duration = Duration::from_millis(40);
 /// Measuring volumes reads their directories.
 const VOLUMES_INTERVAL: Duration = Duration::from_mins(1);
 const REQUESTS_INTERVAL: Duration = Duration::from_secs(3);
-const REQUEST_ENTRIES: usize = 100;
+const REQUEST_ENTRIES: usize = 1_000;
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 const AUDIT_ENTRIES: usize = 100;
 
@@ -58,7 +58,7 @@ pub(crate) struct Measurements {
     /// The images of this node.
     pub(crate) images: Vec<ImageSummary>,
     pub(crate) volumes: Option<Result<ClusterVolumes, String>>,
-    pub(crate) requests: Option<Result<RequestEntries, String>>,
+    pub(crate) requests: Option<Arc<Result<RequestEntries, String>>>,
     pub(crate) audit: Option<Result<AuditEntries, String>>,
 }
 
@@ -217,8 +217,8 @@ async fn poll_figures(dashboard: &Dashboard, api: &Client, address: &Address, me
             }
             ["requests"] => read_requests(api, address, measured).await,
             ["audit"] => {
-                let text = Some(address.get("q").trim());
-                let options = AuditOptions { tail: AUDIT_ENTRIES, text, ..AuditOptions::default() };
+                let [text, until] = ["q", "until"].map(|name| address.given(name));
+                let options = AuditOptions { tail: AUDIT_ENTRIES, text, until, ..AuditOptions::default() };
                 let audit = api.audit(options).await.map_err(|error| error.to_string());
                 measured.send_modify(|measured| measured.audit = Some(audit));
                 AUDIT_INTERVAL
@@ -231,22 +231,28 @@ async fn poll_figures(dashboard: &Dashboard, api: &Client, address: &Address, me
 
 /// Adds the new entries of the proxies' logs, and returns the time until the next reading.
 async fn read_requests(api: &Client, address: &Address, measured: &watch::Sender<Measurements>) -> Duration {
-    let earlier = measured.borrow().requests.clone().and_then(Result::ok);
+    let earlier = measured.borrow().requests.as_deref().cloned().and_then(Result::ok);
     let options = RequestLogOptions {
         tail: REQUEST_ENTRIES,
         service: address.given("of"),
         only_errors: address.given("errors").is_some(),
+        only_slow: address.given("slow").is_some(),
+        with_counts: true,
         text: address.given("q").map(str::trim),
         after: earlier.as_ref().map(|earlier| earlier.cursor.as_str()),
         ..RequestLogOptions::default()
     };
 
-    let mut requests = api.request_log(options).await.map_err(|error| error.to_string());
-    if let (Ok(found), Some(mut earlier)) = (&mut requests, earlier) {
-        earlier.entries.append(&mut found.entries);
-        found.entries = earlier.entries.split_off(earlier.entries.len().saturating_sub(REQUEST_ENTRIES));
-    }
-    measured.send_modify(|measured| measured.requests = Some(requests));
+    let requests = api.request_log(options).await.map_err(|error| error.to_string()).map(|later| {
+        let Some(mut all) = earlier else { return later };
+        all.add(later.tail.entries, later.counts, REQUEST_ENTRIES);
+        all.tail.has_more |= later.tail.has_more;
+        // A node that responds again also sends what it has logged in the meantime, but other gaps remain.
+        all.tail.unanswered = later.tail.unanswered;
+        all.incomplete.extend(later.incomplete);
+        RequestEntries { cursor: later.cursor, has_access_log: later.has_access_log, ..all }
+    });
+    measured.send_modify(|measured| measured.requests = Some(Arc::new(requests)));
     REQUESTS_INTERVAL
 }
 

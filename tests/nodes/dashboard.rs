@@ -8,6 +8,7 @@ mod changes;
 mod charts;
 mod demo;
 mod history;
+mod lists;
 mod logs;
 mod status;
 mod views;
@@ -30,6 +31,9 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,
     logs::filters_and_download_select_the_same_lines,
+    logs::pages_have_every_line_once,
+    lists::requests_are_counted_by_path_and_task,
+    lists::audit_is_paged_and_found_by_its_own_text,
     views::search_leads_to_every_kind_of_object,
     views::phone_shows_problems_first,
     views::forecast_leaves_out_services_that_have_ended,

@@ -116,6 +116,9 @@ pub struct RequestLogOptions<'a> {
     pub tail: usize,
     pub service: Option<&'a str>,
     pub only_errors: bool,
+    pub only_slow: bool,
+    /// Whether to count all entries that match, which reads the whole logs.
+    pub with_counts: bool,
     pub since: Option<&'a str>,
     pub until: Option<&'a str>,
     pub node: Option<&'a str>,

@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_api::audit::{AuditEntry, ENTRIES_MAX};
+use shoal_api::audit::AuditEntry;
+use shoal_api::lists::ENTRIES_MAX;
 use shoal_api::timestamp::rfc3339;
 use shoal_client::Client;
 use shoal_client::options::AuditOptions;
@@ -30,7 +31,7 @@ pub struct AuditArgs {
     node: Option<String>,
     #[command(flatten)]
     format: FormatArgs,
-    /// Only show entries that contain this text, such as the name of a service.
+    /// Only show entries that contain these words, such as 'service update web'.
     text: Option<String>,
 }
 
@@ -49,9 +50,9 @@ pub(super) async fn run(args: &AuditArgs, client: &Client, output: &mut Output) 
     };
     let found = client.audit(options).await?;
 
-    let row = |entry: AuditEntry| {
-        let result = entry.result();
-        [rfc3339(entry.time_ms), entry.node, entry.user, entry.action, entry.target, result]
+    let row = |entry: &AuditEntry| {
+        let AuditEntry { node, user, action, target, .. } = entry.clone();
+        [rfc3339(entry.time_ms), node, user, action, target, entry.result()]
     };
     let columns = [
         ("TIME", "Time"),
@@ -61,18 +62,29 @@ pub(super) async fn run(args: &AuditArgs, client: &Client, output: &mut Output) 
         ("TARGET", "Target"),
         ("RESULT", "Result"),
     ];
-    let rows: Vec<_> = found.entries.into_iter().map(row).collect();
+    let rows: Vec<_> = found.entries.iter().map(row).collect();
     args.format.table(columns, &rows, output)?;
 
     // The name is not checked, because the log also has the entries of nodes that were removed.
     if let Some(node) = args.node.as_ref().filter(|_| rows.is_empty()) {
         output.note(&format!("No entries found for node {node:?}. Run `shoal node ls` to list the current names."));
     }
-    if rows.len() == ENTRIES_MAX {
-        output.note("There may be earlier entries. Use --until to see them.");
+    if found.has_more {
+        note_earlier(found.entries.first().map(|entry| entry.time_ms), output);
     }
-    for (node, reason) in &found.unanswered {
-        output.warning(format_args!("entries of node {node} may be missing: {reason}"));
-    }
+    warn_of_gaps(&found.unanswered, output);
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says how to see the entries before the oldest one that was printed.
+pub(super) fn note_earlier(oldest_ms: Option<u64>, output: &mut Output) {
+    // Earlier entries may share the millisecond of the oldest one.
+    let until = oldest_ms.map_or_default(|ms| format!(", or --until {}", rfc3339(ms.saturating_add(1))));
+    output.note(&format!("There are earlier entries. To see them, use a larger --tail{until}."));
+}
+
+pub(super) fn warn_of_gaps<'a>(gaps: impl IntoIterator<Item = (&'a String, &'a String)>, output: &mut Output) {
+    for (node, reason) in gaps {
+        output.warning_once(&format!("entries of node {node} may be missing: {reason}"));
+    }
 }

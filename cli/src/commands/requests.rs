@@ -4,21 +4,29 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::requests::{ENTRIES_MAX, RequestEntries, RequestEntry};
+use shoal_api::escape;
+use shoal_api::lists::ENTRIES_MAX;
+use shoal_api::requests::{Counts, RequestEntries, RequestEntry, Tally};
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units;
 use shoal_client::Client;
 use shoal_client::options::RequestLogOptions;
 
+use super::audit::{note_earlier, warn_of_gaps};
 use super::output::Output;
 
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of paths and of tasks whose counts are printed.
+const RANKED_MAX: usize = 20;
 
 #[derive(Debug, Args)]
 pub struct RequestsArgs {
     /// Only show errors, which are also kept for longer.
     #[arg(long)]
     errors: bool,
+    /// Only show the requests that waited for their response for a second or longer.
+    #[arg(long)]
+    slow: bool,
     /// Keep showing new entries.
     #[arg(short, long, conflicts_with = "until")]
     follow: bool,
@@ -34,7 +42,7 @@ pub struct RequestsArgs {
     /// Only show the requests that this node handled.
     #[arg(long)]
     node: Option<String>,
-    /// Only show entries with this status, or with this text in a field such as the path or the client.
+    /// Only show entries with these words in fields such as the status, the path or the client.
     #[arg(long, value_name = "TEXT")]
     grep: Option<String>,
     /// Print each entry as `json`, or with a Go template such as '{{.client}} {{.user_agent}}'.
@@ -49,6 +57,8 @@ pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Outpu
         tail: args.tail,
         service: args.service.as_deref(),
         only_errors: args.errors,
+        only_slow: args.slow,
+        with_counts: !args.follow && args.format.is_none(),
         since: args.since.as_deref(),
         until: args.until.as_deref(),
         node: args.node.as_deref(),
@@ -59,14 +69,20 @@ pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Outpu
 
     let mut found = client.request_log(options).await?;
     print(args, &found, output)?;
-    if found.has_more && (args.tail >= ENTRIES_MAX || found.entries.len() < args.tail) {
-        output.note("There are earlier entries. Use --until to see them.");
+    if found.tail.has_more {
+        note_earlier(found.tail.entries.first().map(|entry| entry.time_ms), output);
     }
-    if !found.has_access_log && !args.errors {
+    if let Some(counts) = &found.counts
+        && counts.total.requests > 0
+    {
+        output.note(&summary(counts));
+    }
+    if !found.has_access_log && !args.errors && !args.slow {
         let service = args.service.as_deref().unwrap_or("SERVICE");
         output.note(&format!(
-            "Only errors are logged. To log every request, add `shoal.https.access-log=on` to `deploy.labels` in the \
-             stack file. Without a stack, run `shoal service update --label-add shoal.https.access-log=on {service}`."
+            "Only errors and slow requests are logged. To log every request, add `shoal.https.access-log=on` to \
+             `deploy.labels` in the stack file. Without a stack, run \
+             `shoal service update --label-add shoal.https.access-log=on {service}`."
         ));
     }
     if !args.follow {
@@ -77,7 +93,7 @@ pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Outpu
         tokio::time::sleep(FOLLOW_INTERVAL).await;
         let next = RequestLogOptions { tail: ENTRIES_MAX, after: Some(&found.cursor), ..options };
         found = client.request_log(next).await?;
-        if found.has_more {
+        if found.tail.has_more {
             output.warning("some entries were skipped, because they arrive too quickly: use --grep or --errors");
         }
         print(args, &found, output)?;
@@ -85,15 +101,28 @@ pub(super) async fn run(args: &RequestsArgs, client: &Client, output: &mut Outpu
 }
 
 fn print(args: &RequestsArgs, found: &RequestEntries, output: &mut Output) -> anyhow::Result<()> {
+    let entries = &found.tail.entries;
     match args.format.as_deref() {
-        Some("json") => super::format::each("{{json .}}", &found.entries, output)?,
-        Some(template) => super::format::each(template, &found.entries, output)?,
-        None => output.lines(&found.entries.iter().map(line).collect::<Vec<_>>())?,
+        Some("json") => super::format::each("{{json .}}", entries, output)?,
+        Some(template) => super::format::each(template, entries, output)?,
+        None => output.lines(&entries.iter().map(line).collect::<Vec<_>>())?,
     }
-    for (node, reason) in &found.unanswered {
-        output.warning_once(&format!("entries of node {node} may be missing: {reason}"));
-    }
+    warn_of_gaps(found.gaps(), output);
     Ok(())
+}
+
+fn summary(counts: &Counts) -> String {
+    let row = |name: &str, Tally { errors, slow, requests }| {
+        format!("{requests:>8} {errors:>8} {slow:>8}   {}\n", escape::line(or_dash(name)))
+    };
+
+    let mut text = String::new();
+    for (noun, ranking) in counts.rankings(RANKED_MAX) {
+        text += &format!("\n  LOGGED   ERRORS     SLOW   {}\n", noun.to_uppercase());
+        text.extend(ranking.worst.into_iter().map(|(name, tally)| row(name, tally)));
+        text.extend(ranking.rest.map(|rest| row(&format!("(other {noun}s)"), rest)));
+    }
+    text + "\n" + row("(total)", counts.total).trim_end()
 }
 
 fn line(entry: &RequestEntry) -> String {
@@ -103,6 +132,7 @@ fn line(entry: &RequestEntry) -> String {
         // A client could otherwise imitate the fields that follow.
         let target = format!("{host}{path}").replace(' ', "%20");
         line += &format!(" {status} {method} {target} {} {duration_ms}ms", units::size(entry.bytes));
+        line += if entry.is_slow { " slow" } else { "" };
     }
     for (name, value) in [("user", entry.user.as_str()), ("task", entry.shown_task()), ("error", entry.error.as_str())]
     {

@@ -46,10 +46,12 @@ impl Row {
 pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError> {
     let mut events = context.api.events(Some("1"), Some(&rfc3339(now_ms())), &Filters::by("scope", "swarm")).await?;
     let mut newest = VecDeque::new();
+    let mut has_more = false;
     while let Some(event) = events.try_next().await? {
         let row = show(event);
         if row.matches(context.term()) {
             newest.push_front(row);
+            has_more |= newest.len() > EVENTS_MAX;
             newest.truncate(EVENTS_MAX);
         }
     }
@@ -70,7 +72,7 @@ pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError
         Empty::no_matches()
     };
     rows.sort_by_key(|row| Reverse(row.at_ms));
-    let pager = Pager::cut(&mut rows, context.address);
+    let pager = Pager::cut(&mut rows, context.address).of_newest(has_more);
 
     let rows = rows.into_iter().map(|row| (Time::at(row.at_ms), row)).collect();
     Ok(Content::new("Events", "Events", &Events { search: context.search("Search events"), rows, pager, empty }))

@@ -11,11 +11,9 @@ use shoal_api::timestamp::rfc3339;
 use super::{Content, Context};
 use crate::logs::{Filter, SERVICES_MAX, selected};
 use crate::snapshot::{Service, State};
-use crate::widgets::{DETAIL_BYTES_MAX, Empty, Time};
+use crate::widgets::{DETAIL_BYTES_MAX, Empty, Few, Time};
 
 const FAILURES_SHOWN: usize = 3;
-/// The maximum number of stacks and of services in the menu. The page of every service also links to its logs.
-const CHOICES_MAX: usize = 1_000;
 const RANGES: [(&str, &str); 5] =
     [("", "Any time"), ("15m", "Last 15 minutes"), ("1h", "Last hour"), ("1d", "Last day"), ("7d", "Last week")];
 const CONTEXTS: [(&str, &str); 4] = [("", "No context"), ("2", "±2 lines"), ("5", "±5 lines"), ("20", "±20 lines")];
@@ -35,11 +33,13 @@ struct Logs<'a> {
     since: String,
     until: String,
     download: String,
+    /// The link to the first page, unless this is the first page.
+    newest: Option<String>,
     error: Option<String>,
-    stacks: Vec<&'a str>,
+    stacks: BTreeSet<&'a str>,
     services: Vec<&'a str>,
     /// A task that fails before its process starts has no log, so the errors of tasks are shown too.
-    failures: Vec<Failure>,
+    failures: Few<Failure>,
     /// The number of selected services whose logs are not followed.
     left_out: usize,
     empty: Option<Empty>,
@@ -83,7 +83,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
     let mut failed: Vec<_> = tasks.filter(|(_, task)| task.state == State::Failed).collect();
     failed.sort_by_key(|(_, task)| Reverse(task.since_ms));
     failed.dedup_by_key(|(service, task)| (service.id, task.slot, task.detail.clone()));
-    let failures = failed.into_iter().take(FAILURES_SHOWN).map(|(service, task)| Failure {
+    let failures = failed.into_iter().map(|(service, task)| Failure {
         task: snapshot.task_name(service, task),
         error: short_line(&task.detail, DETAIL_BYTES_MAX),
         time: Time::at(task.since_ms.unwrap_or_default()),
@@ -115,12 +115,13 @@ pub(super) fn render(context: &Context<'_>) -> Content {
         since: show_time(address.given("since").and(filter.since)),
         until: show_time(filter.until),
         download: format!("/logs/download{}", address.with("of", address.get("of"))),
+        newest: address.given("before").or(address.given("at")).map(|_| address.without("at").with("before", "")),
         error,
         chosen: context.address.get("of"),
         term: context.term(),
-        stacks: stacks.into_iter().take(CHOICES_MAX).collect(),
-        services: snapshot.services.iter().take(CHOICES_MAX).map(|service| service.name.as_str()).collect(),
-        failures: failures.collect(),
+        stacks,
+        services: snapshot.services.iter().map(|service| service.name.as_str()).collect(),
+        failures: Few::new(failures, FAILURES_SHOWN),
         left_out: services.len().saturating_sub(SERVICES_MAX),
         empty: services.is_empty().then_some(empty),
     };
@@ -131,7 +132,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
 fn task_options(context: &Context<'_>, services: &[&Service]) -> Vec<(String, String)> {
     let mut options = vec![(String::new(), "All tasks".to_owned())];
     if let [service] = services {
-        for slot in service.tasks.chunk_by(|task, next| task.slot == next.slot).take(CHOICES_MAX) {
+        for slot in service.tasks.chunk_by(|task, next| task.slot == next.slot) {
             options.push((slot[0].slot.to_string(), context.snapshot.task_name(service, &slot[0])));
         }
     }

@@ -5,7 +5,7 @@ use shoal_api::escape::short_line;
 use shoal_api::problems::SubjectKind;
 use shoal_api::resources::StandaloneContainer;
 
-use super::{Badge, Pager, Time};
+use super::{Badge, Few, Pager, Time};
 use crate::address::matches;
 use crate::format::{bytes, counted, percent};
 use crate::pages::Context;
@@ -31,7 +31,7 @@ pub(crate) struct ContainerRow<'a> {
     pub(crate) node: &'a str,
     pub(crate) badge: Badge,
     detail: String,
-    ports: Vec<(u16, u16)>,
+    ports: Few<(u16, u16)>,
     cpu: String,
     memory: String,
     since: Option<Time>,
@@ -87,7 +87,7 @@ fn row<'a>(context: &Context<'_>, node: &'a str, container: &StandaloneContainer
         node,
         badge: badge(container, has_problem),
         detail: detail(container),
-        ports: container.ports.iter().copied().take(PORTS_MAX).collect(),
+        ports: Few::new(container.ports.iter().copied(), PORTS_MAX).and_more(container.more_ports),
         cpu: usage.map_or_default(|usage| percent(usage.cpus)),
         memory: container.usage.map_or_default(|usage| bytes(usage.memory_bytes)),
         since: (since_ms > 0).then(|| Time::at(since_ms)),

@@ -14,6 +14,8 @@ pub(crate) struct Pager {
     total: usize,
     previous: Option<String>,
     next: Option<String>,
+    /// Whether the pages have only the newest items of a longer list.
+    has_more: bool,
 }
 
 impl askama::filters::HtmlSafe for Pager {}
@@ -36,7 +38,13 @@ impl Pager {
             total,
             previous: (page > 1).then(|| link(page - 1)),
             next: (page < pages).then(|| link(page + 1)),
+            has_more: false,
         }
+    }
+
+    /// Makes the pager say that earlier items are on none of its pages, if there are any.
+    pub(crate) fn of_newest(self, has_more: bool) -> Self {
+        Self { has_more, ..self }
     }
 }
 

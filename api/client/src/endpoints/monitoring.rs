@@ -129,6 +129,8 @@ impl Client {
         self.get(&["shoal", "requests"])
             .query("tail", options.tail)
             .query("errors", options.only_errors)
+            .query("slow", options.only_slow)
+            .query("counts", options.with_counts)
             .query_each("service", options.service)
             .query_each("since", options.since)
             .query_each("until", options.until)

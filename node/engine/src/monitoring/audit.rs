@@ -8,7 +8,7 @@ mod file;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::ops::ControlFlow;
@@ -18,8 +18,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_api::audit::{AuditEntry, ENTRIES_MAX};
+use shoal_api::audit::AuditEntry;
 use shoal_api::escape::short_line;
+use shoal_api::lists::ENTRIES_MAX;
+use shoal_api::search::Search;
 use shoal_api::timestamp::since_epoch;
 use shoal_cluster::NodeId;
 use shoal_cluster::limits::USER_BYTES_MAX;
@@ -55,20 +57,20 @@ pub struct Filter {
     pub user: Option<String>,
     /// The name of a node.
     pub node: Option<String>,
-    /// Text that must occur in the user, the node, the action or the target.
+    /// The words of a [`Search`].
+    pub words: String,
+    /// Release 0.5.0 ignores `words`, and looks for this text in each field.
     pub text: Option<String>,
 }
 
 impl Filter {
     fn matches(&self, entry: &AuditEntry) -> bool {
         let is_user = |user: &String| entry.user == *user || entry.user.split(' ').next() == Some(user);
-        let fields = [&entry.user, &entry.node, &entry.action, &entry.target];
 
         self.since_ms.is_none_or(|since_ms| entry.time_ms >= since_ms)
             && self.until_ms.is_none_or(|until_ms| entry.time_ms < until_ms)
             && self.user.as_ref().is_none_or(is_user)
             && self.node.as_ref().is_none_or(|node| entry.node.eq_ignore_ascii_case(node))
-            && self.text.as_ref().is_none_or(|text| fields.iter().any(|field| field.contains(text)))
     }
 }
 
@@ -170,17 +172,21 @@ impl AuditLog {
     /// Returns the newest matching entries of the own log and of all copies. `own` is this node's id.
     pub fn search(&self, own: NodeId, filter: &Filter, caller: &Caller) -> io::Result<Vec<AuditEntry>> {
         let mut newest = Newest::new(filter.limit);
+        let search = Search::new(&filter.words);
         for name in self.names()? {
             let node_id = if name == OWN { own.to_string() } else { name.clone() };
 
-            // An entry has up to two lines.
-            let mut lines_left = 2 * newest.limit;
+            // The lines are in order of the ends of the requests, which is nearly the order of their times.
+            let mut entries_left = 2 * newest.limit;
+            let mut seen = BTreeSet::new();
             LogFile::new(&self.directory, &name).visit_backwards(|Line { entry, .. }| {
-                if lines_left == 0 || caller.has_left() {
+                if entries_left == 0 || caller.has_left() {
                     return ControlFlow::Break(());
                 }
-                if filter.matches(&entry) {
-                    lines_left -= 1;
+                // The first line of a finished request must not be found as an unfinished one.
+                let is_replaced = !seen.insert(entry.id);
+                if !is_replaced && filter.matches(&entry) && entry.matches(&search) {
+                    entries_left -= 1;
                     newest.add(AuditEntry { node_id: node_id.clone(), ..entry });
                 }
                 ControlFlow::Continue(())

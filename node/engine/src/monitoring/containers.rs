@@ -66,6 +66,7 @@ fn describe(standalone: &Standalone, container: &Container) -> StandaloneContain
         restarts: state.restart_count,
         started_ms: state.started_ms,
         finished_ms: state.finished_ms,
+        more_ports: ports.len().saturating_sub(PORTS_MAX),
         ports: ports.into_iter().take(PORTS_MAX).collect(),
         usage: None,
     }

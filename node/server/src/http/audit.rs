@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -30,3 +31,7 @@ pub(crate) struct Changes(pub(crate) Vec<&'static str>);
 /// An extension of a response that names the created object, if the request did not have to name it.
 #[derive(Clone, Debug)]
 pub(crate) struct Created(pub(crate) String);
+
+/// An extension of a response whose own status does not say how the work has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecordedStatus(pub(crate) StatusCode);

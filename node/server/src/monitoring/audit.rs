@@ -5,11 +5,14 @@ mod describe;
 use std::sync::Arc;
 
 use axum::Json;
+use axum::body::HttpBody;
 use axum::extract::{Request, State};
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use futures::StreamExt;
-use shoal_api::audit::{AuditEntries, AuditEntry, ENTRIES_MAX};
+use shoal_api::audit::{AuditEntries, AuditEntry};
+use shoal_api::lists::ENTRIES_MAX;
+use shoal_api::search::Search;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::membership::member::Role;
 use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
@@ -20,7 +23,7 @@ use shoal_sys::readers;
 use tokio::runtime::Handle;
 
 use crate::engine::ContainerAccess;
-use crate::http::audit::{Changes, Created, NamedObject};
+use crate::http::audit::{Changes, Created, NamedObject, RecordedStatus};
 use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::http::peer::Peer;
@@ -55,7 +58,8 @@ where
 
     let mut entry = AuditEntry { time_ms, ..new_entry(&node.cluster, &user, &described.action, &described.target) };
     let object = NamedObject::default();
-    if request.method() != Method::GET {
+    let is_change = request.method() != Method::GET;
+    if is_change {
         // Write the entry before anything is changed, so that a crash cannot hide the change.
         entry = Arc::clone(log).record(entry).await;
         request.extensions_mut().insert(object.clone());
@@ -65,7 +69,7 @@ where
     let response = as_user(user, handle(request)).await;
 
     let mut entry = recording.take_entry().expect("the entry is taken only here or by the destructor");
-    entry.status = Some(response.status().as_u16());
+    entry.status = Some(recorded_status(&response, is_change).as_u16());
     if let Some(Created(name)) = response.extensions().get() {
         entry.target.clone_from(name);
     }
@@ -75,6 +79,15 @@ where
     // The task also completes if the client disconnects now.
     let _ = tokio::spawn(Arc::clone(log).record(entry)).await;
     response
+}
+
+fn recorded_status(response: &Response, is_change: bool) -> StatusCode {
+    if let Some(RecordedStatus(status)) = response.extensions().get() {
+        return *status;
+    }
+    // A pull, a build or a restore reports its progress in a stream, and can still fail.
+    let is_stream = response.status() == StatusCode::OK && response.body().size_hint().exact().is_none();
+    if is_change && is_stream { StatusCode::ACCEPTED } else { response.status() }
 }
 
 /// The entry of a request that is being handled. It is written without a status if the client disconnects.
@@ -143,22 +156,28 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
     let milliseconds = |name| Ok::<_, ApiError>(params.time(name)?.map(|time| time.as_millis() as u64));
     let tail =
         if params.text("tail") == Some("all") { u64::MAX } else { params.bound("tail")?.unwrap_or(ENTRIES_DEFAULT) };
+    let limit = tail.min(ENTRIES_MAX as u64) as usize;
+    let words = params.text("text").unwrap_or_default().trim();
     let filter = Filter {
-        limit: tail.min(ENTRIES_MAX as u64) as usize,
+        // One more entry shows whether the list is complete.
+        limit: ENTRIES_MAX.min(limit + 1),
         since_ms: milliseconds("since")?,
         until_ms: milliseconds("until")?,
         user: params.text("user").map(str::to_owned),
         node: params.text("node").map(str::to_owned),
-        text: params.text("text").map(str::to_owned),
+        words: words.to_owned(),
+        text: (!words.contains(char::is_whitespace)).then(|| words.to_owned()),
     };
 
-    match &node.monitoring.member {
+    let mut found = match &node.monitoring.member {
         Some(_) if node.cluster.role() == Role::Manager && !node.cluster.is_removed() => {
-            of_cluster(&node, &filter).await
+            of_cluster(&node, &filter).await?
         }
-        _ => of_this_node(&node, filter).await,
-    }
-    .map(Json)
+        _ => of_this_node(&node, filter).await?,
+    };
+    found.has_more = found.entries.len() == ENTRIES_MAX;
+    found.keep_last(limit);
+    Ok(Json(found))
 }
 
 async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEntries, ApiError> {
@@ -166,24 +185,34 @@ async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEnt
     let queries = views.listed().map(|member| (member.id, Query::Audit(filter.clone()))).collect();
     let mut responses = std::pin::pin!(super::member_sources(node)?.queries.ask_each::<Vec<AuditEntry>>(queries));
 
+    let search = Search::new(&filter.words);
     let mut newest = Newest::new(filter.limit);
     let mut found = AuditEntries::default();
     while let Some((id, response)) = responses.next().await {
         let name = lookup::node_name(&views, &id);
-        match response {
-            Ok(entries) if views.is_manager(&id) => {
-                for entry in entries {
-                    newest.add(entry);
-                }
+        let mut entries = match response {
+            Ok(entries) => entries,
+            Err(reason) => {
+                found.unanswered.insert(name, reason.to_string());
+                continue;
             }
-            Ok(entries) => {
+        };
+
+        // Release 0.5.0 does not search for several words.
+        let was_full = entries.len() >= filter.limit;
+        entries.retain(|entry| entry.matches(&search));
+        if was_full && entries.len() < filter.limit {
+            found.unanswered.insert(name.clone(), "it needs an upgrade to search more than its newest entries".into());
+        }
+
+        let node_id = id.to_string();
+        for entry in entries {
+            if views.is_manager(&id) {
+                newest.add(entry);
+            } else if entry.node_id == node_id {
                 // A worker can only describe itself.
-                let node_id = id.to_string();
-                for entry in entries.into_iter().filter(|entry| entry.node_id == node_id) {
-                    newest.add(AuditEntry { node: name.clone(), ..entry });
-                }
+                newest.add(AuditEntry { node: name.clone(), ..entry });
             }
-            Err(reason) => drop(found.unanswered.insert(name, reason.to_string())),
         }
     }
 
@@ -201,5 +230,5 @@ async fn of_this_node(node: &MonitoringAccess, filter: Filter) -> Result<AuditEn
     let views = node.cluster.views();
     let others = views.listed().filter(|member| member.id != own);
     let unanswered = others.map(|member| (member.meta.name.to_string(), "run this on a manager".to_owned()));
-    Ok(AuditEntries { entries, unanswered: unanswered.collect() })
+    Ok(AuditEntries { entries, has_more: false, unanswered: unanswered.collect() })
 }

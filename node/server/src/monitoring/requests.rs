@@ -6,13 +6,14 @@ use std::fmt;
 use axum::Json;
 use axum::extract::State;
 use futures::StreamExt;
-use shoal_api::requests::{ENTRIES_MAX, RequestEntries, RequestEntry};
-use shoal_api::timestamp::now_ms;
+use shoal_api::lists::ENTRIES_MAX;
+use shoal_api::requests::{Counts, RequestEntries};
+use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::membership::member::Role;
 use shoal_engine::monitoring::queries::Query;
-use shoal_engine::monitoring::requests::{Filter, Found};
+use shoal_engine::monitoring::requests::{Filter, Found, Gap};
 use shoal_operations::access::Permissions;
 use shoal_operations::monitoring::MonitoringAccess;
 use shoal_proxy::log::Position;
@@ -31,7 +32,8 @@ struct Cursor {
     positions: BTreeMap<String, Position>,
 }
 
-/// `GET /shoal/requests?service=NAME&errors=BOOL&tail=N&since=TIME&until=TIME&node=NAME&text=TEXT&after=CURSOR`
+/// `GET /shoal/requests?service=NAME&tail=N&since=TIME&until=TIME&node=NAME&text=TEXT&after=CURSOR`, with the flags
+/// `errors`, `slow` and `counts`
 pub(crate) async fn list(
     State(node): State<MonitoringAccess>,
     params: Params,
@@ -65,9 +67,9 @@ pub(crate) async fn list(
         match response {
             Ok(found) => {
                 cursor.positions.insert(short_id(&id), found.end);
-                merge(&mut all, found, &name, filter.limit);
+                merge(&mut all, found, &name, &filter);
             }
-            Err(reason) => drop(all.unanswered.insert(name, reason.to_string())),
+            Err(reason) => drop(all.tail.unanswered.insert(name, reason.to_string())),
         }
     }
 
@@ -79,6 +81,8 @@ fn filter(params: &Params, service: Option<&ServiceSpec>) -> Result<Filter, ApiE
     Ok(Filter {
         limit: params.bound("tail")?.unwrap_or(ENTRIES_DEFAULT).min(ENTRIES_MAX as u64) as usize,
         only_errors: params.flag("errors"),
+        only_slow: params.flag("slow"),
+        with_counts: params.flag("counts"),
         service: service.map(|spec| spec.name.to_string()),
         text: params.text("text").map(str::to_owned),
         since_ms: params.time("since")?.map(|time| time.as_millis() as u64),
@@ -87,17 +91,43 @@ fn filter(params: &Params, service: Option<&ServiceSpec>) -> Result<Filter, ApiE
     })
 }
 
-/// Adds the entries of one node, and keeps the newest `limit` entries.
-fn merge(all: &mut RequestEntries, found: Found, node: &str, limit: usize) {
+/// Adds the response of one node.
+fn merge(all: &mut RequestEntries, mut found: Found, node: &str, filter: &Filter) {
     if let Some(failure) = found.failure {
-        all.unanswered.insert(node.to_owned(), format!("its proxy cannot write the log: {failure}"));
+        all.tail.unanswered.insert(node.to_owned(), format!("its proxy cannot write the log: {failure}"));
     }
-    all.entries.extend(found.entries.into_iter().map(|entry| RequestEntry { node: node.to_owned(), ..entry }));
-    all.entries.sort_by_key(|entry| entry.time_ms);
+    if let Some(gap) = found.gap {
+        all.incomplete.insert(node.to_owned(), explain(gap));
+    }
 
-    let excess = all.entries.len().saturating_sub(limit);
-    all.entries.drain(..excess);
-    all.has_more |= found.has_more || excess > 0;
+    // Release 0.5.0 ignores the flags for slow requests and for counts.
+    if filter.only_slow && found.entries.iter().any(|entry| !entry.is_slow) {
+        found.entries.clear();
+        found.has_more = false;
+    }
+    if filter.with_counts && found.counts.is_none() {
+        let counts = found.counts.insert(Counts::default());
+        for entry in &mut found.entries {
+            entry.is_failure = filter.only_errors;
+            counts.count(entry);
+        }
+        let reason = "it needs an upgrade to log slow requests, and to count and search more than its newest entries";
+        all.incomplete.insert(node.to_owned(), reason.to_owned());
+    }
+
+    for entry in &mut found.entries {
+        node.clone_into(&mut entry.node);
+    }
+    all.tail.has_more |= found.has_more;
+    all.add(found.entries, found.counts, filter.limit);
+}
+
+fn explain(gap: Gap) -> String {
+    match gap {
+        Gap::Lost(ms) => format!("its proxy dropped some before {}, because the disk was full or slow", rfc3339(ms)),
+        Gap::Overwritten(ms) => format!("its log is full, and starts at {}", rfc3339(ms)),
+        Gap::Uncounted(ms) => format!("it had no time to count those before {}", rfc3339(ms)),
+    }
 }
 
 fn short_id(node: &NodeId) -> String {
@@ -122,6 +152,8 @@ impl Cursor {
     fn resume(&self, node: &NodeId, filter: &Filter) -> Filter {
         match self.positions.get(&short_id(node)) {
             Some(position) => Filter { after: Some(*position), ..filter.clone() },
+            // Counts must include all that a node has logged, even if it responds late.
+            None if filter.with_counts => filter.clone(),
             None => Filter { since_ms: filter.since_ms.max(Some(self.started_ms)), ..filter.clone() },
         }
     }
@@ -134,5 +166,23 @@ impl fmt::Display for Cursor {
             write!(formatter, ".{node}-{position}")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_of_the_previous_release_are_counted_with_a_warning() {
+        let response = r#"{"entries":[{"path":"/pay","status":200}],"has_more":true,"end":4,"failure":null}"#;
+        for (only_slow, expected) in [(false, 1), (true, 0)] {
+            let filter = Filter { limit: 5, only_errors: true, only_slow, with_counts: true, ..Filter::default() };
+            let mut all = RequestEntries::default();
+            merge(&mut all, serde_json::from_str(response).unwrap(), "old", &filter);
+
+            assert!(all.incomplete["old"].contains("upgrade"));
+            assert_eq!((all.tail.entries.len() as u64, all.counts.unwrap().total.errors), (expected, expected));
+        }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::convert::Infallible;
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header;
+use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use axum::{Extension, Json};
 use shoal_api::backups::{
-    AddSchedule, AddTarget, BackupList, Changed, Choose, Restore, Retention, Selection, ShownSnapshot, Verified,
+    AddSchedule, AddTarget, BackupList, Changed, Choose, Restore, Retention, Selection, ShownSnapshot,
 };
 use shoal_api::status::Stored;
 use shoal_api::timestamp::now_ms;
@@ -20,6 +20,7 @@ use shoal_operations::backups::summary as backups;
 use shoal_operations::backups::{BackupAccess, choose, inspect, restore, setup, verify};
 use shoal_operations::cluster::ClusterAccess;
 
+use crate::http::audit::RecordedStatus;
 use crate::http::body::Parsed;
 use crate::http::error::ApiError;
 use crate::http::params::{Params, Segment};
@@ -73,8 +74,10 @@ pub(crate) async fn remove_schedules(
 }
 
 /// `POST /shoal/backups/run?volume=NAME&target=NAME`: requests backups, and does not wait for them.
-pub(crate) async fn run(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<Changed>, ApiError> {
-    setup::apply_to_schedules(&cluster, &selection(&params)?, BackupCommand::Run).await.map(Json).map_err(refused)
+pub(crate) async fn run(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
+    let changed =
+        setup::apply_to_schedules(&cluster, &selection(&params)?, BackupCommand::Run).await.map_err(refused)?;
+    Ok((Extension(RecordedStatus(StatusCode::ACCEPTED)), Json(changed)))
 }
 
 /// `GET /shoal/backups/snapshots?volume=NAME&target=NAME`, optionally with a retention such as `&last=3&daily=7`
@@ -98,8 +101,10 @@ pub(crate) async fn snapshots(
 }
 
 /// `POST /shoal/backups/verify?volume=NAME&target=NAME`: responds when the backups have been read.
-pub(crate) async fn verify(State(node): State<BackupAccess>, params: Params) -> Result<Json<Vec<Verified>>, ApiError> {
-    verify::selected(&node, &selection(&params)?).await.map(Json).map_err(refused)
+pub(crate) async fn verify(State(node): State<BackupAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
+    let verified = verify::selected(&node, &selection(&params)?).await.map_err(refused)?;
+    let has_failed = verified.iter().any(|target| target.error.is_some());
+    Ok((has_failed.then_some(Extension(RecordedStatus(StatusCode::CONFLICT))), Json(verified)))
 }
 
 /// `POST /shoal/backups/choose?volume=NAME&target=NAME`

@@ -41,6 +41,7 @@ fn result_replaces_the_first_line() {
     let found = search(&AuditLog::open(data.path()), Filter::default());
     let found: Vec<_> = found.iter().map(|entry| (entry.target.as_str(), entry.status)).collect();
     assert_eq!(found, [("web", Some(200)), ("interrupted", None)]);
+    assert_eq!(targets(&log, Filter { words: "unfinished".into(), ..Filter::default() }), ["interrupted"]);
 }
 
 #[test]
@@ -51,7 +52,7 @@ fn filters_select_the_newest_matches() {
         log.append(&mut entry(time_ms, target));
     }
 
-    assert_eq!(targets(&log, Filter { limit: 1, text: Some("web".into()), ..Filter::default() }), ["web2"]);
+    assert_eq!(targets(&log, Filter { limit: 1, words: "service rm WEB".into(), ..Filter::default() }), ["web2"]);
     assert_eq!(targets(&log, Filter { since_ms: Some(2), until_ms: Some(4), ..Filter::default() }), ["db", "web2"]);
     assert_eq!(targets(&log, Filter { user: Some("ada".into()), ..Filter::default() }).len(), 4);
     assert_eq!(targets(&log, Filter { user: Some("ad".into()), ..Filter::default() }).len(), 0);
