@@ -23,6 +23,31 @@ pub struct Problem {
     /// The other problems that have the same cause, such as the missing tasks of a node that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub effects: Vec<Problem>,
+    /// The time of the last failure, if nothing has shown since then whether the problem lasts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since_ms: Option<u64>,
+}
+
+/// The result of one check of one subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// There is evidence that the subject works, or the subject or the check was removed.
+    Works,
+    Fails,
+    /// There is no evidence. This neither begins nor ends a problem.
+    Unknown,
+}
+
+/// How much of a service a problem affects. A greater value is worse.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Extent {
+    #[default]
+    Unmeasured,
+    /// This many tasks fail or are missing.
+    Tasks(usize),
+    /// No task is left, a whole route fails, or several ports are closed.
+    Whole,
 }
 
 /// The kinds of problems, starting with the critical kinds. Each needs an entry in the troubleshooting guide.
@@ -94,6 +119,8 @@ pub enum ProblemKind {
     NodeCondition,
     NodeDuplicate,
     NodeThrottled,
+    /// A drained node was shut down in order.
+    NodeMaintenance,
     NodeOutdated,
     /// All nodes support a newer format, but an operator has held it back for a week.
     FormatHeld,
@@ -134,6 +161,10 @@ impl Problem {
         std::iter::once(self).chain(&self.effects)
     }
 
+    pub fn finding(&self) -> Finding {
+        if self.unconfirmed_since_ms.is_some() { Finding::Unknown } else { Finding::Fails }
+    }
+
     /// Returns the advice, followed by the command.
     pub fn next_step(&self) -> String {
         format!("{} `{}`", self.advice, self.command)
@@ -141,7 +172,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 52] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -183,6 +214,7 @@ impl ProblemKind {
         Self::NodeCondition,
         Self::NodeDuplicate,
         Self::NodeThrottled,
+        Self::NodeMaintenance,
         Self::NodeOutdated,
         Self::FormatHeld,
         Self::AddressPoolFull,
@@ -239,6 +271,7 @@ impl ProblemKind {
             Self::NodeCondition => "node-condition",
             Self::NodeDuplicate => "node-duplicate",
             Self::NodeThrottled => "node-throttled",
+            Self::NodeMaintenance => "node-maintenance",
             Self::NodeOutdated => "node-outdated",
             Self::FormatHeld => "format-held",
             Self::AddressPoolFull => "address-pool-full",
@@ -282,6 +315,7 @@ impl ProblemKind {
             | Self::NodeCondition
             | Self::NodeDuplicate
             | Self::NodeThrottled
+            | Self::NodeMaintenance
             | Self::NodeOutdated
             | Self::AddressPoolFull
             | Self::ImageListFull

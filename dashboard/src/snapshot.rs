@@ -281,7 +281,7 @@ impl Node {
         // A new machine can have the name of a node that is down.
         problem.kind.subject_kind() == SubjectKind::Node
             && problem.subject == self.name
-            && (problem.kind == ProblemKind::NodeDown) != self.state.is_up()
+            && matches!(problem.kind, ProblemKind::NodeDown | ProblemKind::NodeMaintenance) != self.state.is_up()
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use shoal_api::escape::short_line;
-use shoal_api::problems::Problem;
+use shoal_api::problems::{Extent, Finding, Problem};
 use shoal_cluster::hash;
 use shoal_cluster::intent::model::monitoring::{Monitoring, SentAlert};
 
@@ -26,8 +26,9 @@ pub struct Observation<'a> {
     pub cluster: &'a str,
     pub problems: &'a [Problem],
     pub records: &'a Monitoring,
-    /// Returns `true` if nothing is known at the moment about the problem with this code and subject.
-    pub is_hidden: &'a dyn Fn(&str, &str) -> bool,
+    /// Returns the result of the check for the problem with this code and subject.
+    pub finding: &'a dyn Fn(&str, &str) -> Finding,
+    pub extent: &'a dyn Fn(&Problem) -> Extent,
 }
 
 /// The part of the log that is stored.
@@ -57,8 +58,8 @@ pub(crate) enum Entry {
     },
 }
 
-/// A problem with the texts that it had when it was first recorded.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// A problem with the texts that it had in its worst state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PastProblem {
     pub(crate) code: String,
     subject: String,
@@ -70,6 +71,14 @@ pub(crate) struct PastProblem {
     pub(crate) until_ms: Option<u64>,
     /// The number of times that the problem began.
     pub(crate) occurrences: u32,
+    #[serde(default)]
+    extent: Extent,
+    /// The time since `since_ms` in which the subject worked, or nothing was known about it.
+    #[serde(default)]
+    pub(crate) paused_ms: u64,
+    /// The time since which the problem is not known to last. It is not yet part of `paused_ms`.
+    #[serde(default)]
+    pub(crate) unknown_since_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -92,6 +101,37 @@ impl Entry {
 
     fn is_open(&self) -> bool {
         matches!(self, Self::Problem(problem) if problem.until_ms.is_none())
+    }
+}
+
+impl PastProblem {
+    /// Returns how long a problem that has ended was seen to fail.
+    pub(crate) fn failed_ms(&self) -> Option<u64> {
+        Some(self.until_ms?.saturating_sub(self.since_ms).saturating_sub(self.paused_ms))
+    }
+
+    fn record(&mut self, finding: Finding, now_ms: u64) {
+        if finding == Finding::Unknown {
+            self.unknown_since_ms.get_or_insert(now_ms);
+            return;
+        }
+
+        if let Some(since_ms) = self.unknown_since_ms.take() {
+            self.paused_ms = self.paused_ms.saturating_add(now_ms.saturating_sub(since_ms));
+        }
+        self.until_ms = (finding == Finding::Works).then_some(now_ms);
+    }
+
+    /// Takes the texts of a state that is worse than all earlier states, or of the first state.
+    fn keep_worst(&mut self, problem: &Problem, observed: &Observation<'_>) {
+        let is_critical = problem.with_effects().any(|problem| problem.kind.is_critical());
+        let extent = problem.with_effects().map(observed.extent).max().unwrap_or_default();
+        if self.summary.is_empty() || (is_critical, extent) > (self.is_critical, self.extent) {
+            self.is_critical = is_critical;
+            self.extent = extent;
+            self.summary = short_line(&problem.summary, TEXT_BYTES_MAX);
+            self.cause = short_line(&problem.cause, TEXT_BYTES_MAX);
+        }
     }
 }
 
@@ -123,41 +163,54 @@ impl ProblemLog {
         if observed.now_ms.saturating_sub(previous_ms) > GAP_MS {
             self.add(Entry::Gap { since_ms: previous_ms, until_ms: observed.now_ms });
             self.previous.clear();
+            for past in self.open_problems() {
+                past.record(Finding::Unknown, previous_ms);
+            }
         }
 
-        let present = observed.problems.iter().map(|problem| (problem.kind.word(), problem.subject.clone())).collect();
+        let failing = observed.problems.iter().filter(|problem| problem.finding() == Finding::Fails);
+        let present = failing.clone().map(|problem| (problem.kind.word(), problem.subject.clone())).collect();
         let previous = std::mem::replace(&mut self.previous, present);
-        let open = self.end_absent(observed);
+        let open = self.update_open(observed);
 
         // A problem must be seen twice, which leaves out the moments in which a task is replaced.
-        for problem in observed.problems.iter().take(ENTRIES_MAX) {
+        for problem in failing.take(ENTRIES_MAX) {
             let code = problem.kind.word();
             let is_open = open.get(code).is_some_and(|subjects| subjects.contains(&problem.subject));
             if !is_open && previous.contains(&(code, problem.subject.clone())) {
-                self.begin(problem, previous_ms);
+                self.begin(problem, previous_ms, observed);
             }
         }
         self.add_alerts(observed.records);
     }
 
-    /// Ends the problems that are gone. Returns the subjects of those that continue, by code.
-    fn end_absent(&mut self, observed: &Observation<'_>) -> BTreeMap<String, BTreeSet<String>> {
-        let present: BTreeSet<(&str, &str)> =
-            observed.problems.iter().map(|problem| (problem.kind.word(), problem.subject.as_str())).collect();
+    fn open_problems(&mut self) -> impl Iterator<Item = &mut PastProblem> {
+        self.stored.entries.iter_mut().filter_map(|entry| match entry {
+            Entry::Problem(past) if past.until_ms.is_none() => Some(past),
+            _ => None,
+        })
+    }
+
+    /// Records the findings of the open problems. Returns the subjects of those that continue, by code.
+    fn update_open(&mut self, observed: &Observation<'_>) -> BTreeMap<String, BTreeSet<String>> {
+        let all = observed.problems.iter().flat_map(Problem::with_effects);
+        let failing = all.filter(|problem| problem.finding() == Finding::Fails);
+        let failing: BTreeMap<_, _> = failing.map(|it| ((it.kind.word(), it.subject.as_str()), it)).collect();
 
         let mut open: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for entry in self.stored.entries.iter_mut().filter(|entry| entry.is_open()) {
-            let Entry::Problem(PastProblem { code, subject, until_ms, .. }) = entry else { continue };
-            if present.contains(&(code.as_str(), subject.as_str())) || (observed.is_hidden)(code, subject) {
-                open.entry(code.clone()).or_default().insert(subject.clone());
-            } else {
-                *until_ms = Some(observed.now_ms);
+        for past in self.open_problems() {
+            past.record((observed.finding)(&past.code, &past.subject), observed.now_ms);
+            if let Some(&problem) = failing.get(&(past.code.as_str(), past.subject.as_str())) {
+                past.keep_worst(problem, observed);
+            }
+            if past.until_ms.is_none() {
+                open.entry(past.code.clone()).or_default().insert(past.subject.clone());
             }
         }
         open
     }
 
-    fn begin(&mut self, problem: &Problem, since_ms: u64) {
+    fn begin(&mut self, problem: &Problem, since_ms: u64, observed: &Observation<'_>) {
         let code = problem.kind.word();
         let has_just_ended = |entry: &Entry| {
             matches!(entry, Entry::Problem(past) if past.code == code && past.subject == problem.subject
@@ -165,21 +218,16 @@ impl ProblemLog {
         };
         let earlier = self.stored.entries.iter().rposition(has_just_ended);
 
-        let past = match earlier.map(|position| self.stored.entries.remove(position)) {
-            Some(Entry::Problem(past)) => {
-                PastProblem { until_ms: None, occurrences: past.occurrences.saturating_add(1), ..past }
+        let mut past = match earlier.map(|position| self.stored.entries.remove(position)) {
+            // The time between two occurrences does not count.
+            Some(Entry::Problem(past)) => PastProblem { unknown_since_ms: past.until_ms, ..past },
+            _ => {
+                PastProblem { code: code.to_owned(), subject: problem.subject.clone(), since_ms, ..Default::default() }
             }
-            _ => PastProblem {
-                code: code.to_owned(),
-                subject: problem.subject.clone(),
-                is_critical: problem.with_effects().any(|problem| problem.kind.is_critical()),
-                summary: short_line(&problem.summary, TEXT_BYTES_MAX),
-                cause: short_line(&problem.cause, TEXT_BYTES_MAX),
-                since_ms,
-                until_ms: None,
-                occurrences: 1,
-            },
         };
+        past.occurrences = past.occurrences.saturating_add(1);
+        past.record(Finding::Fails, since_ms);
+        past.keep_worst(problem, observed);
         self.add(Entry::Problem(past));
     }
 
@@ -234,7 +282,11 @@ pub(super) mod tests {
 
     pub(in crate::history) fn at<T>(now_ms: u64, problems: &[Problem], then: impl FnOnce(Observation<'_>) -> T) -> T {
         let records = &Monitoring::default();
-        then(Observation { now_ms, cluster: "one", problems, records, is_hidden: &|_, _| false })
+        let finding = &|code: &str, subject: &str| {
+            let listed = problems.iter().find(|problem| problem.kind.word() == code && problem.subject == subject);
+            listed.map_or(Finding::Works, Problem::finding)
+        };
+        then(Observation { now_ms, cluster: "one", problems, records, finding, extent: &|_| Extent::Unmeasured })
     }
 
     fn observe(log: &mut ProblemLog, second: u64, subjects: &[&str]) {
@@ -276,13 +328,69 @@ pub(super) mod tests {
         assert_eq!(problems(&log), [("web", 0, Some(14_995), 1_000), ("web", 20_000, Some(20_010), 1)]);
     }
 
+    fn only_problem(log: &ProblemLog) -> &PastProblem {
+        assert_eq!(problems(log).len(), 1);
+        log.newest_first().find_map(|entry| if let Entry::Problem(past) = entry { Some(past) } else { None }).unwrap()
+    }
+
     #[test]
-    fn hidden_problem_does_not_end() {
+    fn unknown_problem_neither_ends_nor_counts() {
         let mut log = ProblemLog::default();
         observe(&mut log, 5, &["web"]);
         observe(&mut log, 10, &["web"]);
-        at(15_000, &[], |observed| log.observe(&Observation { is_hidden: &|_, _| true, ..observed }));
+        for now_ms in [15_000, 60_000] {
+            at(now_ms, &[], |observed| log.observe(&Observation { finding: &|_, _| Finding::Unknown, ..observed }));
+        }
         assert_eq!(problems(&log), [("web", 5, None, 1)]);
+
+        observe(&mut log, 100, &[]);
+        assert_eq!(only_problem(&log).failed_ms(), Some(10_000));
+    }
+
+    #[test]
+    fn pauses_and_gaps_do_not_count() {
+        let mut log = ProblemLog::default();
+        for second in (0..=240).step_by(5) {
+            let is_failing = second < 20 || (220..240).contains(&second);
+            observe(&mut log, second, if is_failing { &["web"] } else { &[] });
+        }
+        assert_eq!(only_problem(&log).failed_ms(), Some(40_000));
+
+        observe(&mut log, 250, &["web"]);
+        observe(&mut log, 255, &["web"]);
+        observe(&mut log, 9_000, &[]);
+        assert_eq!(only_problem(&log).failed_ms(), Some(45_000));
+    }
+
+    #[test]
+    fn entry_keeps_its_worst_state() {
+        let mut log = ProblemLog::default();
+        for (second, extent, kept) in [
+            (5, Extent::Tasks(1), None),
+            (10, Extent::Tasks(1), Some("10")),
+            (15, Extent::Tasks(1), Some("10")),
+            (20, Extent::Tasks(2), Some("20")),
+            (25, Extent::Whole, Some("25")),
+            (30, Extent::Tasks(1), Some("25")),
+        ] {
+            let problems = [Problem { summary: second.to_string(), ..problem(ProblemKind::ServiceDegraded, "web") }];
+            at(second * 1_000, &problems, |observed| log.observe(&Observation { extent: &|_| extent, ..observed }));
+            if let Some(kept) = kept {
+                assert_eq!(only_problem(&log).summary, kept);
+            }
+        }
+    }
+
+    #[test]
+    fn file_of_release_0_5_0_opens() {
+        let stored = r#"{"cluster":"one","known_alerts":[],"entries":[{"type":"problem","code":"service-degraded",
+            "subject":"web","is_critical":true,"summary":"old","cause":"","since_ms":5000,"until_ms":null,
+            "occurrences":1}]}"#;
+        let mut log = ProblemLog::resume(serde_json::from_str(stored).unwrap(), Some(10_000));
+        observe(&mut log, 20, &[]);
+        assert_eq!((only_problem(&log).summary.as_str(), only_problem(&log).failed_ms()), ("old", Some(15_000)));
+
+        assert_eq!(serde_json::from_slice::<Stored>(&serde_json::to_vec(&log.stored).unwrap()).unwrap(), log.stored);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! The table of past problems and alerts.
 
 use askama::Template;
-use shoal_api::timestamp::rfc3339;
 use shoal_api::units::duration;
 
 use super::{Badge, Prose, Time};
@@ -20,7 +19,7 @@ pub(crate) struct PastRow {
     badge: Badge,
     title: String,
     detail: Prose,
-    /// The code, the start and the duration.
+    /// The code, and the time for which the problem was seen.
     facts: String,
     time: Time,
 }
@@ -33,7 +32,7 @@ impl PastRow {
                 badge: Badge::new("idle", "Alert"),
                 title: if *is_resolved { format!("Resolved: {summary}") } else { summary.clone() },
                 detail: Prose(String::new()),
-                facts: format!("sent to {receiver} at {}", minute(*at_ms)),
+                facts: format!("sent to {receiver}"),
                 time: Time::at(*at_ms),
             },
             Entry::Gap { since_ms, until_ms } => Self {
@@ -42,22 +41,25 @@ impl PastRow {
                 detail: Prose(
                     "Its machine was off, its daemon was stopped or locked, or its clock was changed.".into(),
                 ),
-                facts: span(*since_ms, *until_ms),
+                facts: format!("for {}", span(until_ms.saturating_sub(*since_ms))),
                 time: Time::at(*since_ms),
             },
         }
     }
 
     fn of_problem(problem: &PastProblem) -> Self {
-        let (badge, when) = match problem.until_ms {
-            Some(until_ms) => (Badge::new("idle", "Ended"), span(problem.since_ms, until_ms)),
-            None => {
-                let tone = if problem.is_critical { "bad" } else { "warn" };
-                (Badge::new(tone, "Ongoing"), format!("since {}", minute(problem.since_ms)))
-            }
+        let badge = match problem {
+            PastProblem { until_ms: Some(_), .. } => Badge::new("idle", "Ended"),
+            PastProblem { unknown_since_ms: Some(_), .. } => Badge::new("warn", "Not confirmed"),
+            _ => Badge::new(if problem.is_critical { "bad" } else { "warn" }, "Ongoing"),
         };
 
-        let mut facts = format!("{} · {when}", problem.code);
+        let mut facts = problem.code.clone();
+        if let Some(failed_ms) = problem.failed_ms() {
+            // Release 0.5.0 did not record the time between two occurrences.
+            let word = if problem.occurrences > 1 && problem.paused_ms == 0 { "within" } else { "for" };
+            facts.push_str(&format!(" · {word} {}", span(failed_ms)));
+        }
         if problem.occurrences > 1 {
             facts.push_str(&format!(" · began {} times", problem.occurrences));
         }
@@ -70,12 +72,6 @@ impl PastRow {
     }
 }
 
-/// Formats a time such as `2026-03-01 02:14 UTC`.
-fn minute(ms: u64) -> String {
-    format!("{:.16} UTC", rfc3339(ms).replace('T', " "))
-}
-
-fn span(since_ms: u64, until_ms: u64) -> String {
-    let length = duration(std::time::Duration::from_millis(until_ms.saturating_sub(since_ms)));
-    format!("{}, for {}", minute(since_ms), length.to_lowercase())
+fn span(ms: u64) -> String {
+    duration(std::time::Duration::from_millis(ms)).to_lowercase()
 }

@@ -29,6 +29,7 @@ impl Badge {
     pub(crate) fn of_node(node: &Node) -> Self {
         match (node.state, node.availability, node.problem) {
             (MemberState::Down, ..) => Self::new("bad", "Down"),
+            (.., Some(ProblemKind::NodeMaintenance)) => Self::new("warn", "Maintenance"),
             (MemberState::Left, ..) => Self::new("bad", "Stopped"),
             (MemberState::Suspect, _, problem) => Self::new(problem.map_or("info", tone_of), "Suspect"),
             (_, Availability::Drain, problem) => Self::new(problem.map_or("idle", tone_of), "Drained"),

@@ -10,6 +10,7 @@ mod webhook;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use shoal_api::problems::{Extent, Finding};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::monitoring::SentAlert;
 use shoal_cluster::membership::member::Role;
@@ -20,7 +21,7 @@ use tokio::time::sleep;
 use tracing::Instrument;
 
 use crate::cluster::ClusterAccess;
-use crate::problems;
+use crate::problems::{self, Findings};
 use schedule::{Observation, Schedule};
 use webhook::{Message, Webhook};
 
@@ -43,14 +44,15 @@ pub async fn send(cluster: ClusterAccess) {
         let managers = managers(&views, &cluster.about.stalled_disks.nodes());
         let is_active = views.settled && managers.contains(&cluster.about.id) && !views.monitoring.receivers.is_empty();
         let problems = if is_active { problems::current(&cluster, &views) } else { Vec::new() };
+        let findings = Findings::new(&views, &problems, now_ms());
         let observed = Observation {
             now: Instant::now(),
             now_ms: now_ms(),
             managers,
             problems: &problems,
             records: &views.monitoring,
-            is_hidden: &|alert| !is_active || problems::is_hidden(&views, &problems, &alert.kind, &alert.subject),
-            is_outage: &|problem| problems::is_outage(&views, problem),
+            finding: &|alert| if is_active { findings.of(&alert.kind, &alert.subject) } else { Finding::Unknown },
+            is_outage: &|problem| findings.extent(problem) == Extent::Whole,
         };
         schedule.observe(&observed);
 

@@ -10,6 +10,7 @@ mod conflicts;
 mod culprits;
 mod effects;
 mod endpoints;
+mod findings;
 mod jobs;
 mod managers;
 mod nodes;
@@ -22,10 +23,11 @@ mod standing;
 mod struggling;
 #[cfg(test)]
 mod tests;
+mod unconfirmed;
 mod upgrade;
 
 use shoal_api::escape;
-use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
+use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::symptoms::Symptom;
@@ -36,9 +38,12 @@ use shoal_cluster::{NodeId, TaskId, Views};
 use crate::cluster::ClusterAccess;
 use crate::describe::advice::{Change, in_stack, quoted};
 use crate::describe::receivers;
-use crate::status::{self, ServiceStatus};
+use crate::status;
 
 pub use clients::failure_of_task;
+pub(crate) use endpoints::tasks_that_fail_requests;
+pub use findings::Findings;
+pub(crate) use unconfirmed::SUCCESSES_MIN;
 
 /// The maximum length of a cause.
 const CAUSE_BYTES_MAX: usize = 4_096;
@@ -84,7 +89,11 @@ pub fn current(cluster: &ClusterAccess, views: &Views) -> Vec<Problem> {
     let mut problems = of_cluster(views, now_ms());
     problems.extend(standing::of_own_node(views, &cluster.about, now_ms()));
     problems.extend(struggling::nodes(views, &cluster.about.stalled_disks.nodes()));
-    effects::group(views, in_order(problems), now_ms())
+
+    // A problem that may have ended is neither a cause nor an effect.
+    let mut grouped = effects::group(views, in_order(problems), now_ms());
+    grouped.extend(unconfirmed::routes(views, &grouped));
+    in_order(grouped)
 }
 
 /// Returns the problems that do not depend on the node which is asked.
@@ -122,70 +131,6 @@ fn in_order(mut problems: Vec<Problem>) -> Vec<Problem> {
     problems
 }
 
-/// Returns `true` if a problem cannot be observed, because its node is down or its service has a worse problem, or if
-/// it is the effect of another problem. Such a problem is not resolved.
-pub fn is_hidden(views: &Views, problems: &[Problem], code: &str, subject: &str) -> bool {
-    use ProblemKind::{CrashLoop, OutOfMemory, PlacementBlocked, PortNotListening, RouteFailing, ServiceDegraded};
-
-    // Only a later release can tell when an alert that it has sent ends. The codes of earlier releases have ended.
-    let Some(kind) = ProblemKind::ALL.into_iter().find(|kind| kind.word() == code) else {
-        return views.members.iter().any(|member| member.meta.wire_version > shoal_cluster::wire::extension::FORMAT);
-    };
-
-    let mut effects = problems.iter().flat_map(|problem| &problem.effects);
-    if effects.any(|effect| effect.kind == kind && effect.subject == subject) {
-        return true;
-    }
-
-    // A restart of a task or of its daemon begins a new grace period, which does not open the port.
-    if kind == PortNotListening
-        && views.services.named(subject).is_some_and(|service| endpoints::is_still_closed(views, service, now_ms()))
-    {
-        return true;
-    }
-
-    let worse: &[ProblemKind] = match kind {
-        ProblemKind::NodeDown => return false,
-        ProblemKind::CertificateExpiring => return is_down(views, subject),
-        ProblemKind::BackupOverdue => &[ProblemKind::BackupFailed],
-        CrashLoop => &[ServiceDegraded, OutOfMemory],
-        // The remaining tasks of a degraded service still show whether its routes and ports work.
-        RouteFailing | PortNotListening if has_running_task(views, subject) => &[],
-        RouteFailing | PortNotListening | PlacementBlocked => &[ServiceDegraded],
-        _ => &[],
-    };
-    match kind.subject_kind() {
-        SubjectKind::Node => is_down(views, subject),
-        SubjectKind::Container => subject.split_once('/').is_some_and(|(node, _)| is_down(views, node)),
-        _ => problems
-            .iter()
-            .flat_map(Problem::with_effects)
-            .any(|problem| worse.contains(&problem.kind) && problem.subject == subject),
-    }
-}
-
-/// Returns `true` if a problem that can concern single tasks or ports concerns a whole service, a route or more ports.
-pub(crate) fn is_outage(views: &Views, problem: &Problem) -> bool {
-    let Some(service) = views.services.named(&problem.subject) else { return false };
-    match problem.kind {
-        ProblemKind::ServiceDegraded => ServiceStatus::of(views, service, now_ms()).working() == 0,
-        ProblemKind::RouteFailing => {
-            reporters(views, Symptom::RouteErrors(service.id)).any(|(node, _)| views.terminates_tls(node))
-        }
-        ProblemKind::PortNotListening => endpoints::has_several_closed_ports(views, service, now_ms()),
-        _ => false,
-    }
-}
-
-fn has_running_task(views: &Views, name: &str) -> bool {
-    views.services.named(name).is_some_and(|service| ServiceStatus::of(views, service, now_ms()).working() > 0)
-}
-
-fn is_down(views: &Views, node: &str) -> bool {
-    let mut named = views.listed().filter(|member| member.meta.name.as_str() == node);
-    named.any(|member| !member.state.is_up() && !views.removed.contains_key(&member.id))
-}
-
 /// Builds a problem. The texts can quote images and other nodes, so control characters are escaped.
 fn problem(kind: ProblemKind, subject: &str, summary: &str, cause: &str, fix: Fix) -> Problem {
     Problem {
@@ -196,6 +141,7 @@ fn problem(kind: ProblemKind, subject: &str, summary: &str, cause: &str, fix: Fi
         advice: fix.advice,
         command: escape::line(&fix.command),
         effects: Vec::new(),
+        unconfirmed_since_ms: None,
     }
 }
 

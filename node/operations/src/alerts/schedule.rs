@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use shoal_api::problems::{Problem, ProblemKind};
+use shoal_api::problems::{Finding, Problem, ProblemKind};
 use shoal_cluster::intent::model::monitoring::{Delivery, Monitoring, Receiver, SentAlert};
 use shoal_cluster::{NodeId, ObjectId, hash};
 
@@ -30,6 +30,8 @@ const EFFECTS_MAX: usize = 2_000;
 /// While its cause lasts, an effect must be gone for this long before its own alert is resolved. An effect that comes
 /// and goes therefore sends one alert.
 const EFFECT_GONE: Duration = Duration::from_mins(10);
+/// Planned maintenance is reported after this time, because the node was then probably forgotten.
+const MAINTENANCE_MAX: Duration = Duration::from_hours(24);
 
 /// The kind and the subject of a problem.
 type ProblemKey = (String, String);
@@ -42,8 +44,8 @@ pub(super) struct Observation<'a> {
     pub(super) managers: BTreeSet<NodeId>,
     pub(super) problems: &'a [Problem],
     pub(super) records: &'a Monitoring,
-    /// Returns `true` if nothing is known about the problem of an alert at the moment.
-    pub(super) is_hidden: &'a (dyn Fn(&SentAlert) -> bool + Sync),
+    /// Returns the result of the check that an alert has reported.
+    pub(super) finding: &'a (dyn Fn(&SentAlert) -> Finding + Sync),
     /// Returns `true` if a problem concerns a whole service. A record lists this like an effect.
     pub(super) is_outage: &'a (dyn Fn(&Problem) -> bool + Sync),
 }
@@ -68,7 +70,7 @@ pub(super) struct Schedule {
     managers: BTreeSet<NodeId>,
     paused_until: Instant,
     present_since: BTreeMap<ProblemKey, Instant>,
-    /// Only has the problems with an unresolved alert.
+    /// The problems with an unresolved alert whose checks work.
     absent_since: BTreeMap<ProblemKey, Instant>,
     /// Whether each effect that is present or in a record is present, and since when that has been so.
     effects: BTreeMap<u64, (bool, Instant)>,
@@ -124,12 +126,13 @@ impl Schedule {
         self.observe_managers(now, &observed.managers);
         let since = |known: &BTreeMap<ProblemKey, Instant>, key| (known.get(&key).copied().unwrap_or(now), key);
 
-        let present = observed.problems.iter().map(|problem| since(&self.present_since, key_of(problem)));
+        let failing = observed.problems.iter().filter(|problem| problem.finding() == Finding::Fails);
+        let present = failing.map(|problem| since(&self.present_since, key_of(problem)));
         self.present_since = present.map(|(since, key)| (key, since)).collect();
 
-        let firing = observed.records.alerts.iter().filter(|alert| !alert.is_resolved && !(observed.is_hidden)(alert));
-        let keys = firing.map(|alert| (alert.kind.clone(), alert.subject.clone()));
-        let absent = keys.filter(|key| !self.present_since.contains_key(key)).map(|key| since(&self.absent_since, key));
+        let firing = observed.records.alerts.iter().filter(|alert| !alert.is_resolved);
+        let working = firing.filter(|alert| (observed.finding)(alert) == Finding::Works);
+        let absent = working.map(|alert| since(&self.absent_since, (alert.kind.clone(), alert.subject.clone())));
         self.absent_since = absent.map(|(since, key)| (key, since)).collect();
 
         let failures = observed.records.deliveries.iter().map(|Delivery { receiver, failures, .. }| {
@@ -153,7 +156,7 @@ impl Schedule {
                 states.insert(hash_of(problem), true);
             }
         }
-        // While a problem is hidden, nothing is known about its effects.
+        // The effects of a problem are known only while it fails.
         for alert in observed.records.alerts.iter().filter(|alert| self.is_present(alert)) {
             for effect in &alert.effects {
                 states.entry(*effect).or_insert(false);
@@ -300,6 +303,9 @@ fn fire<'a>(observed: &Observation<'a>, receiver: &Receiver, problem: &'a Proble
     let key = key_of(problem);
     let last = last_alert(observed, receiver, &key);
     if !has_lasted(observed, since, receiver) || last.is_some_and(|last| !last.is_resolved) {
+        return None;
+    }
+    if problem.kind == ProblemKind::NodeMaintenance && observed.now.duration_since(since) < MAINTENANCE_MAX {
         return None;
     }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 use shoal_api::alerts::{AlertFormat, URL_BYTES_MAX};
 use shoal_api::escape::short_line;
-use shoal_api::problems::{Problem, ProblemKind};
+use shoal_api::problems::Problem;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::monitoring::{Receiver, SentAlert};
 use shoal_cluster::intent::model::table::Row;
@@ -30,9 +30,6 @@ const ERROR_BYTES_MAX: usize = 200;
 const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 /// The length of the key in the URL of a Mattermost webhook.
 const MATTERMOST_KEY_CHARS: usize = 26;
-/// The problem `route-failing` also ends when the requests stop, so its resolution must not claim a recovery.
-const ROUTE_IS_UNCHECKED: &str =
-    "Few requests fail now, but that is also true of a broken site without visitors. Open the site to check it.";
 
 /// The reason why the URL of a receiver is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -100,11 +97,6 @@ impl Message {
     pub(super) fn new(cluster: &ClusterAccess, alert: &SentAlert, problem: Option<&Problem>) -> Self {
         let id = hash::id128("alert-id", &[alert.name().as_bytes(), &alert.occurrence.to_be_bytes()]);
         let field = |get: fn(&Problem) -> &String| problem.map(get).cloned().unwrap_or_default();
-        let cause = match problem {
-            Some(problem) => problem.cause.as_str(),
-            None if alert.kind == ProblemKind::RouteFailing.word() => ROUTE_IS_UNCHECKED,
-            None => "",
-        };
 
         Self {
             id: ObjectId(id).to_string(),
@@ -112,7 +104,7 @@ impl Message {
             kind: alert.kind.clone(),
             subject: alert.subject.clone(),
             summary: alert.summary.clone(),
-            cause: short_line(cause, CAUSE_BYTES_MAX),
+            cause: short_line(&field(|problem| &problem.cause), CAUSE_BYTES_MAX),
             advice: field(|problem| &problem.advice),
             command: field(|problem| &problem.command),
             since: rfc3339(alert.since_ms),

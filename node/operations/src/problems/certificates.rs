@@ -11,7 +11,7 @@ use super::{Fix, problem};
 use crate::describe::ca;
 
 /// The subject of a problem with the root certificate. It is not a valid name for a node.
-const ROOT: &str = "root CA";
+pub(super) const ROOT: &str = "root CA";
 
 pub(super) fn all(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::from_iter(of_root(views, now_ms));

@@ -14,8 +14,8 @@ use super::{Fix, problem, reporters};
 const NAMED_MAX: usize = 3;
 
 /// A task, with a description that completes a sentence which starts with its name.
-struct Failing<'a> {
-    task: &'a TaskView,
+pub(super) struct Failing<'a> {
+    pub(super) task: &'a TaskView,
     description: &'a str,
 }
 
@@ -33,6 +33,9 @@ pub(super) fn failing_requests(
     let mut causes = Vec::from_iter(route.map(|(_, text)| text.clone()));
     causes.extend(sentences(views, service, &failing));
     let summary = match summary(views, service, &failing, "HTTPS requests") {
+        _ if route.is_some() && is_route_down(views, service) => {
+            format!("Nearly all HTTPS requests to service {name} fail")
+        }
         None if route.is_some() => format!("Many HTTPS requests to service {name} fail"),
         of_tasks => of_tasks?,
     };
@@ -40,6 +43,10 @@ pub(super) fn failing_requests(
     let advice = format!("`shoal requests --errors {name}` lists the failed requests. Read the logs:");
     let fix = Fix { advice, ..fix(service, &failing) };
     Some(problem(ProblemKind::RouteFailing, name, &summary, &causes.join(" "), fix))
+}
+
+pub(super) fn is_route_down(views: &Views, service: &Service) -> bool {
+    reporters(views, Symptom::RouteDown(service.id)).any(|(node, _)| views.terminates_tls(node))
 }
 
 pub(super) fn failing_connections(views: &Views, service: &Service) -> Option<Problem> {
@@ -61,7 +68,7 @@ fn is_running(task: &TaskView) -> bool {
     task.reachable && task.report.state == TaskState::Running
 }
 
-fn fails_requests<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String> {
+pub(super) fn fails_requests<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String> {
     let mut reports = reporters(views, Symptom::RequestsFail(task.report.id));
     reports.find(|(node, _)| views.terminates_tls(node)).map(|(_, description)| description)
 }
@@ -70,7 +77,7 @@ fn fails_connections<'a>(views: &'a Views, task: &TaskView) -> Option<&'a String
     views.symptoms.get(&task.node)?.get(&Symptom::ConnectionsFail(task.report.id))
 }
 
-fn failing_tasks<'a>(
+pub(super) fn failing_tasks<'a>(
     views: &'a Views,
     service: &Service,
     failure: fn(&'a Views, &TaskView) -> Option<&'a String>,

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use shoal_api::problems::{Problem, ProblemKind};
-use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::https::{HTTPS_LABEL, Route, Target};
 use shoal_cluster::intent::model::service::network::{Port, Protocol};
@@ -12,6 +11,7 @@ use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
+use shoal_cluster::{TaskId, Views};
 use shoal_engine::network::ports::shown;
 
 use super::{Fix, clients, in_stack, problem, quoted, slots, task_with};
@@ -68,6 +68,12 @@ pub(super) fn of(views: &Views, service: &Service, now_ms: u64) -> impl Iterator
     [of_port, failing, missing_address(views, service), conflict(views, service), inactive_label(service)]
         .into_iter()
         .flatten()
+}
+
+/// Returns the running tasks that fail the proxy's requests, although they listen on the ports of all routes.
+pub(crate) fn tasks_that_fail_requests(views: &Views, service: &Service) -> BTreeSet<TaskId> {
+    let failing = clients::failing_tasks(views, service, clients::fails_requests).into_iter().map(|it| it.task);
+    failing.filter(|task| !has_closed_route(views, service, task)).map(|task| task.report.id).collect()
 }
 
 fn has_closed_route(views: &Views, service: &Service, task: &TaskView) -> bool {

@@ -2,6 +2,7 @@
 
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::limits::IMAGES_PER_NODE_MAX;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::standing::Standing;
@@ -17,7 +18,7 @@ pub(super) fn all(views: &Views) -> Vec<Problem> {
     let mut problems = Vec::new();
     for member in views.listed().filter(|member| !views.removed.contains_key(&member.id)) {
         if !member.state.is_up() {
-            problems.push(down(views, member));
+            problems.push(if is_in_maintenance(views, member) { maintenance(member) } else { down(views, member) });
             continue;
         }
 
@@ -34,6 +35,21 @@ pub(super) fn all(views: &Views) -> Vec<Problem> {
         }
     }
     problems
+}
+
+/// Returns `true` if an operator has drained a node and stopped its daemon. A drained node that crashes is down.
+fn is_in_maintenance(views: &Views, member: &Member) -> bool {
+    let is_drained = views.nodes.get(&member.id).is_some_and(|node| node.spec.availability == Availability::Drain);
+    // After an upgrade without it, starting the node is not enough.
+    is_drained && member.state == MemberState::Left && !(views.settled && is_rejected(&views.upgrade, member))
+}
+
+fn maintenance(member: &Member) -> Problem {
+    let name = member.meta.name.as_str();
+    let summary = format!("Node {name} is stopped for maintenance");
+    let advice = "Start shoal on that machine when the work is done, and let it run tasks again:";
+    let fix = Fix::new(advice, format!("shoal node update --availability active {name}"));
+    problem(ProblemKind::NodeMaintenance, name, &summary, "It is drained, and its daemon was stopped.", fix)
 }
 
 fn down(views: &Views, member: &Member) -> Problem {

@@ -37,11 +37,12 @@ use shoal_engine::testing::cluster::{NOW_MS, node, node_input};
 use super::*;
 use crate::describe::evidence;
 use crate::describe::ties::tests::{DB, add_home, add_wait};
+use crate::status::ServiceStatus;
 
 const HOUR_MS: u64 = 3_600_000;
 
 /// Returns views in which `db` has no task, and `web` has two of three tasks. All slots are assigned.
-fn views() -> Views {
+pub(super) fn views() -> Views {
     let mut views = shoal_engine::testing::views();
     views.conflicts.clear();
     let services = views.services.iter().map(|service| ServiceInput::plain(service.id, service.spec.replicas));
@@ -137,11 +138,6 @@ fn only_a_lasting_wait_for_a_home_blocks_the_placement() {
 }
 
 #[test]
-fn alert_with_a_code_of_an_earlier_release_is_resolved() {
-    assert!(!is_hidden(&views(), &[], "data-left-behind", "db"));
-}
-
-#[test]
 fn removed_node_and_completed_slot_are_no_problem() {
     let mut views = views();
     views.removed.insert(node(3), node(3));
@@ -177,7 +173,7 @@ fn overdue_missed_and_skipped_runs_are_reported() {
 }
 
 #[test]
-fn conditions_of_a_down_node_are_not_resolved() {
+fn conditions_of_a_node_are_reported() {
     let mut views = views();
     let condition = |text: &str| NodeCondition { text: text.to_owned(), blocks: BTreeSet::new() };
     views
@@ -186,8 +182,6 @@ fn conditions_of_a_down_node_are_not_resolved() {
 
     assert_eq!(kinds(&views, "node-a", NOW_MS), ["disk-full", "node-condition"]);
     assert!(of_cluster(&views, NOW_MS).iter().any(|problem| problem.cause == "the disk of /data is nearly full"));
-    assert!(is_hidden(&views, &[], "disk-full", "node-c"));
-    assert!(!is_hidden(&views, &[], "disk-full", "node-a") && !is_hidden(&views, &[], "node-down", "node-c"));
 }
 
 #[test]
@@ -412,7 +406,6 @@ fn dead_node_is_one_problem_with_its_effects() {
 
     let problems = effects::group(&views, of_cluster(&views, NOW_MS), NOW_MS);
     assert!(problems[0].cause.ends_with("Affected services: web."), "{}", problems[0].cause);
-    assert!(is_hidden(&views, &problems, "service-degraded", "web"), "an earlier alert must not be resolved");
 }
 
 #[test]
@@ -426,7 +419,7 @@ fn confirmed_failover_leaves_no_doubt_about_the_network() {
 }
 
 /// Returns views without a missing node, in which `web` is the only service and has these tasks on `node-a`.
-fn only_web(states: &[TaskState]) -> Views {
+pub(super) fn only_web(states: &[TaskState]) -> Views {
     let mut views = views();
     views.removed.insert(node(3), node(3));
     views.services[0].spec.replicas = 0;
@@ -450,7 +443,7 @@ fn record_exits(views: &mut Views, in_a_row: u64) {
     views.attempts.insert((views.services[1].id, 1), past);
 }
 
-fn report(views: &mut Views, on: u8, symptom: Symptom, text: &str) {
+pub(super) fn report(views: &mut Views, on: u8, symptom: Symptom, text: &str) {
     views.symptoms.entry(node(on)).or_default().insert(symptom, text.to_owned());
 }
 
@@ -699,18 +692,6 @@ fn service_without_any_check_is_not_called_healthy() {
 }
 
 #[test]
-fn closed_port_is_not_resolved_by_a_new_grace_period() {
-    let mut views = only_web(&[TaskState::Running]);
-    views.tasks[0].report.since_ms = now_ms();
-    assert!(!is_hidden(&views, &[], "port-not-listening", "web"));
-
-    let symptom = Symptom::LoopbackOnly(views.tasks[0].report.id);
-    let on = views.tasks[0].node;
-    views.symptoms.entry(on).or_default().insert(symptom, "80".to_owned());
-    assert!(is_hidden(&views, &[], "port-not-listening", "web"));
-}
-
-#[test]
 fn second_closed_port_is_a_new_outage() {
     let mut views = only_web(&[TaskState::Running]);
     views.tasks[0].report.since_ms = now_ms() - HOUR_MS;
@@ -727,7 +708,8 @@ fn second_closed_port_is_a_new_outage() {
 
         let problems = of_cluster(&views, now_ms());
         let found = problems.iter().find(|problem| problem.kind == ProblemKind::PortNotListening).unwrap();
-        assert_eq!(is_outage(&views, found), is_closed, "{found:?}");
+        let extent = Findings::new(&views, &problems, now_ms()).extent(found);
+        assert_eq!(extent == shoal_api::problems::Extent::Whole, is_closed, "{found:?}");
         assert_eq!(found.summary.ends_with("port 22/tcp or 80/tcp"), is_closed, "{found:?}");
     }
 }
@@ -748,18 +730,5 @@ fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
         let found = kinds(&views, "web", NOW_MS + HOUR_MS);
         assert!(found.contains(&"port-not-listening"));
         assert_eq!(found.contains(&"route-failing"), is_reported, "port {port} is open");
-    }
-
-    views.symptoms.clear();
-    assert!(!is_hidden(&views, &of_cluster(&views, NOW_MS + HOUR_MS), "route-failing", "web"));
-}
-
-#[test]
-fn missing_tasks_keep_the_alert_of_a_route_only_if_none_is_left() {
-    let views = views();
-    let problems = of_cluster(&views, NOW_MS);
-    for code in ["route-failing", "port-not-listening"] {
-        assert!(is_hidden(&views, &problems, code, "db"));
-        assert!(!is_hidden(&views, &problems, code, "web"), "two of three tasks run");
     }
 }

@@ -41,6 +41,8 @@ struct History {
     /// The last readings, oldest first.
     readings: VecDeque<Reading>,
     failure: Option<Failure>,
+    /// The counters when most clients last gave up, until further clients can show whether that has ended.
+    abandoned_at: Option<TcpCounters>,
 }
 
 #[derive(Clone, Default)]
@@ -162,6 +164,16 @@ impl History {
             self.readings.pop_front();
         }
         self.failure = self.judge();
+
+        // The failure does not end because the clients stay away. A task that recovers closes their connections.
+        let Some(Reading { counters, .. }) = self.readings.back() else { return };
+        self.abandoned_at
+            .take_if(|then| counters.sockets < then.sockets || counters.opened >= then.opened + CLIENTS_MIN);
+        if self.failure == Some(Failure::AnswersNothing) {
+            self.abandoned_at = Some(*counters);
+        } else if self.failure.is_none() && self.abandoned_at.is_some() {
+            self.failure = Some(Failure::AnswersNothing);
+        }
     }
 
     fn judge(&self) -> Option<Failure> {
@@ -258,6 +270,19 @@ mod tests {
         assert_eq!(judged(trickling.map(queued)), Some(Failure::LeavesWaiting { port: 80 }));
         assert_eq!(judged([(20, 9), (30, 9), (40, 9), (50, 9)].map(queued)), None, "the server is only busy");
         assert_eq!(judged([(10, 0), (10, 0), (10, 0), (19, 9)].map(queued)), None, "a burst has just arrived");
+    }
+
+    #[test]
+    fn hang_does_not_end_because_its_clients_stay_away() {
+        let reading = |opened, sockets, abandoned| {
+            let counters = TcpCounters { opened, sockets, ..TcpCounters::default() };
+            Reading { counters, abandoned, ..listening(0) }
+        };
+        let after = |last| judged([vec![reading(6, 7, 6); 2], vec![reading(6, 7, 0); 100], vec![last]].concat());
+
+        assert_eq!(after(reading(7, 8, 1)), Some(Failure::AnswersNothing));
+        assert_eq!(after(reading(6, 1, 0)), None, "the task has closed the connections");
+        assert_eq!(after(reading(11, 7, 0)), None, "new clients have not given up");
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Finds the HTTPS routes whose requests often fail on all nodes, and the tasks that fail on this node's proxy.
 //!
-//! This module keeps no state. The counts are in the proxies, so any manager can continue.
+//! The counts are in the proxies, so any manager can continue. Only the [`Doubts`] are in the judge's memory.
+
+mod doubts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::reports::symptoms::{Symptom, Symptoms};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{ServiceId, TaskId, Views};
@@ -13,6 +16,8 @@ use tokio::sync::watch;
 
 use crate::canary::is_judge;
 use crate::monitoring::MonitoringAccess;
+use crate::problems::SUCCESSES_MIN;
+use doubts::Doubts;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// A route fails if this many requests have failed, and more than [`PERCENT_MAX`] of all.
@@ -20,8 +25,11 @@ const ERRORS_MIN: u64 = 10;
 const PERCENT_MAX: u64 = 5;
 /// This many failed requests are enough if they are the majority.
 const ERRORS_MIN_IF_QUIET: u64 = 5;
-/// A route works again after this many successes, if its latest period has no error.
-const SUCCESSES_MIN: u64 = 20;
+/// A failing route is down if this share of its latest requests fails.
+const PERCENT_IF_DOWN: u64 = 90;
+
+/// A service, and the host and path of one of its routes.
+type RouteKey = (ServiceId, String);
 
 /// The requests of one route on all nodes.
 #[derive(Default)]
@@ -37,35 +45,54 @@ struct Requests {
 /// Keeps `failing` up to date while this node is the judge. It runs by itself, because a node may be slow to respond.
 pub(super) async fn judge(node: &MonitoringAccess, failing: watch::Sender<Symptoms>) {
     let Some(member) = &node.monitoring.member else { return };
+    let mut doubts = Doubts::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let mut symptoms = Symptoms::new();
-        if is_judge(&node.cluster.views(), node.cluster.about.id) {
-            let counts = traffic::collect(&member.queries, None).await;
-            symptoms = of_routes(&node.cluster.views(), counts.series());
+        let views = node.cluster.views();
+        if !views.settled || views.https.is_empty() || !is_judge(&views, node.cluster.about.id) {
+            doubts = Doubts::default();
+            failing.send_replace(Symptoms::new());
+            continue;
         }
+
+        let counts = traffic::collect(&member.queries, None).await;
+        let views = node.cluster.views();
+        let routes = by_route(&views, counts.series());
+        let mut symptoms = of_routes(&routes);
+        symptoms.extend(doubts.review(&views, &counts, &routes, now_ms()));
         failing.send_replace(symptoms);
     }
 }
 
-fn of_routes<'a>(views: &Views, all: impl Iterator<Item = &'a Series>) -> Symptoms {
-    let mut routes: BTreeMap<(ServiceId, String), Requests> = BTreeMap::new();
-    for series in all {
-        let key = &series.key;
-        let Some(service) = views.services.named(&key.service) else { continue };
+/// Returns the route of a series, if its requests say something about the tasks that run now.
+fn route_of(views: &Views, Series { key, .. }: &Series) -> Option<RouteKey> {
+    let service = views.services.named(&key.service)?;
+    // Requests that found no task have another cause, and a replaced revision gets no more requests.
+    let mut running = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
+    let is_current = running.any(|task| Some(task.report.revision) == key.revision);
+    is_current.then(|| (service.id, format!("{}{}", key.host, key.path)))
+}
 
-        // Requests that found no task have another cause, and the errors of a replaced revision have ended.
-        let mut running = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
-        if running.any(|task| Some(task.report.revision) == key.revision) {
-            routes.entry((service.id, format!("{}{}", key.host, key.path))).or_default().add(series);
+fn by_route<'a>(views: &Views, all: impl Iterator<Item = &'a Series>) -> BTreeMap<RouteKey, Requests> {
+    let mut routes: BTreeMap<RouteKey, Requests> = BTreeMap::new();
+    for series in all {
+        if let Some(route) = route_of(views, series) {
+            routes.entry(route).or_default().add(series);
         }
     }
+    routes
+}
 
+fn of_routes(routes: &BTreeMap<RouteKey, Requests>) -> Symptoms {
     let mut symptoms = Symptoms::new();
-    for ((service, route), requests) in routes.into_iter().filter(|(_, requests)| requests.are_failing()) {
+    for ((service, route), requests) in routes.iter().filter(|(_, requests)| requests.are_failing()) {
+        if requests.are_down() {
+            symptoms.insert(Symptom::RouteDown(*service), String::new());
+        }
+
         let Tally { requests, errors } = requests.five_minutes;
         let sentence = format!("{errors} of {requests} requests for {route} failed in the last 5 minutes.");
-        let text = symptoms.entry(Symptom::RouteErrors(service)).or_default();
+        let text = symptoms.entry(Symptom::RouteErrors(*service)).or_default();
         *text = if text.is_empty() { sentence } else { format!("{text} {sentence}") };
     }
     symptoms
@@ -90,6 +117,13 @@ impl Requests {
         let successes = self.latest.requests.max(self.successes_after_errors.unwrap_or(0));
         let has_recovered = self.latest.errors == 0 && successes >= SUCCESSES_MIN;
         (has_many_errors || mostly_fails) && !has_recovered
+    }
+
+    /// Looks only at the last requests, because one failing task can already have filled the five minutes with errors.
+    fn are_down(&self) -> bool {
+        let Tally { requests, errors } = self.latest;
+        errors.max(self.errors_in_a_row) >= ERRORS_MIN_IF_QUIET
+            && errors.saturating_mul(100) >= requests.saturating_mul(PERCENT_IF_DOWN)
     }
 }
 
@@ -135,7 +169,7 @@ mod tests {
     }
 
     fn reported(nodes: &[Series]) -> Option<String> {
-        of_routes(&shoal_engine::testing::views(), nodes.iter()).into_values().next()
+        of_routes(&by_route(&shoal_engine::testing::views(), nodes.iter())).into_values().next()
     }
 
     #[test]
@@ -184,6 +218,18 @@ mod tests {
     fn earlier_successes_on_another_node_hide_no_outage() {
         let earlier = Series { successes_since_error: 25, ..series(1, 26) };
         assert!(reported(&[earlier, series(50, 50)]).is_some());
+    }
+
+    #[test]
+    fn route_is_down_only_if_nearly_all_of_its_last_requests_fail() {
+        let views = shoal_engine::testing::views();
+        for (errors, requests, errors_since_success, is_down) in
+            [(10, 30, 1, false), (29, 30, 2, true), (0, 0, 5, true), (0, 0, 1, false), (0, 3, 5, false)]
+        {
+            let counts = [Series { latest: Tally { requests, errors }, errors_since_success, ..series(100, 300) }];
+            let symptoms = of_routes(&by_route(&views, counts.iter()));
+            assert_eq!(symptoms.contains_key(&Symptom::RouteDown(views.services[1].id)), is_down, "{counts:?}");
+        }
     }
 
     #[test]

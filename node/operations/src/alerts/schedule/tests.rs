@@ -19,7 +19,11 @@ struct Managers {
     effects: Vec<&'static str>,
     /// The kind of an effect that has the same subject as the problem.
     own_effect: Option<ProblemKind>,
+    kind: ProblemKind,
     is_outage: bool,
+    is_unconfirmed: bool,
+    /// The finding of a problem that is not listed.
+    otherwise: Finding,
     /// The managers whose requests fail.
     blocked: BTreeSet<NodeId>,
     attempts: usize,
@@ -46,7 +50,10 @@ impl Managers {
             problems: Vec::new(),
             effects: Vec::new(),
             own_effect: None,
+            kind: ProblemKind::ServiceDegraded,
             is_outage: false,
+            is_unconfirmed: false,
+            otherwise: Finding::Works,
             blocked: BTreeSet::new(),
             attempts: 0,
             received: Vec::new(),
@@ -55,15 +62,15 @@ impl Managers {
 
     fn run(&mut self, has_problem: bool, seconds: u64) {
         let text = || "db".to_owned();
-        let kind = ProblemKind::ServiceDegraded;
         let mut problem = Problem {
-            kind,
+            kind: self.kind,
             subject: text(),
             summary: text(),
             cause: text(),
             advice: text(),
             command: text(),
             effects: Vec::new(),
+            unconfirmed_since_ms: self.is_unconfirmed.then_some(0),
         };
         problem.effects =
             self.effects.iter().map(|name| Problem { subject: name.to_string(), ..problem.clone() }).collect();
@@ -102,9 +109,10 @@ impl Managers {
             problems: &self.problems,
             records: &self.records,
             is_outage: &|_| self.is_outage,
-            is_hidden: &|alert| {
-                self.effects.contains(&alert.subject.as_str())
-                    || self.own_effect.is_some_and(|kind| kind.word() == alert.kind)
+            finding: &|alert| {
+                let mut all = self.problems.iter().flat_map(Problem::with_effects);
+                let listed = all.find(|problem| problem.kind.word() == alert.kind && problem.subject == alert.subject);
+                listed.map_or(self.otherwise, Problem::finding)
             },
         };
         let due = self.schedules.iter_mut().filter_map(|(id, schedule)| {
@@ -154,6 +162,36 @@ fn each_change_is_sent_once() {
         managers.run(has_problem, 300);
     }
     assert_eq!(managers.received, [(1, false), (1, true), (2, false)]);
+}
+
+#[test]
+fn unknown_neither_begins_nor_ends_an_alert() {
+    let mut managers = Managers::new();
+    managers.otherwise = Finding::Unknown;
+    for (is_unconfirmed, messages) in [(true, 0), (false, 1), (true, 1), (false, 1)] {
+        managers.is_unconfirmed = is_unconfirmed;
+        managers.run(true, 600);
+        managers.schedules = [(node(1), Schedule::new(node(1), managers.now))].into();
+        managers.run(false, 600);
+        assert_eq!(managers.received, vec![(1, false); messages]);
+    }
+
+    managers.otherwise = Finding::Works;
+    managers.run(false, DELAY_SECONDS + 1);
+    assert_eq!(managers.received, [(1, false), (1, true)]);
+}
+
+#[test]
+fn maintenance_is_reported_only_after_a_day() {
+    let mut managers = Managers::new();
+    managers.kind = ProblemKind::NodeMaintenance;
+    managers.run(true, 600);
+    assert_eq!(managers.received, []);
+
+    managers.now += MAINTENANCE_MAX;
+    managers.run(true, 60);
+    managers.run(false, 60);
+    assert_eq!(managers.received, [(1, false), (1, true)]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use shoal_api::timestamp::now_ms;
 use shoal_dashboard::history::History;
 use shoal_dashboard::history::problems::Observation;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::problems;
+use shoal_operations::problems::{self, Findings};
 
 use super::backend::NodeBackend;
 
@@ -40,11 +40,13 @@ fn record(cluster: &ClusterAccess, history: &History) -> io::Result<()> {
     }
 
     let problems = problems::current(cluster, &views);
+    let findings = Findings::new(&views, &problems, now_ms());
     history.record_problems(&Observation {
         now_ms: now_ms(),
         cluster: &shoal_mesh::identity::short(&cluster.about.shoal),
         problems: &problems,
         records: &views.monitoring,
-        is_hidden: &|code, subject| problems::is_hidden(&views, &problems, code, subject),
+        finding: &|code, subject| findings.of(code, subject),
+        extent: &|problem| findings.extent(problem),
     })
 }
