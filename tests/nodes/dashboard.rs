@@ -27,6 +27,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::empty_cluster_suggests_commands,
     views::missing_certificate_is_explained,
     history::problem_and_its_alerts_survive_a_restart,
+    history::entry_has_the_worst_state_and_only_the_time_of_the_failures,
     status::all_readers_agree,
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,

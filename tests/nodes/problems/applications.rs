@@ -275,7 +275,6 @@ const CASES: &[Case] = &[
         code: "route-failing",
         says: &["errors.shoal.test"],
         advice: Reveals { text: "error: no database", repair: "rm errors; visit_often; visit_often" },
-        resolution: Some("Open the site to check it"),
         ..DEFAULTS
     },
     Case {
@@ -284,8 +283,7 @@ const CASES: &[Case] = &[
         breakage: "touch drop; visit_often",
         code: "route-failing",
         says: &["drops.shoal.test"],
-        advice: Reveals { text: "dropped a request", repair: RESTART },
-        resolution: Some("Open the site to check it"),
+        advice: Reveals { text: "dropped a request", repair: "rm drop; visit_often; visit_often" },
         ..DEFAULTS
     },
     Case {

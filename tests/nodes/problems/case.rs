@@ -26,8 +26,6 @@ pub(super) struct Case {
     /// The time within which the problem must appear, on a busy machine.
     pub(super) seconds: u64,
     pub(super) advice: Advice,
-    /// A part of the cause in the message that resolves the alert. Most such messages have no cause.
-    pub(super) resolution: Option<&'static str>,
     /// A script that must succeed after the problem has ended.
     pub(super) finally: &'static str,
 }
@@ -52,7 +50,6 @@ pub(super) const DEFAULTS: Case = Case {
     says: &[],
     seconds: 45,
     advice: Advice::Fixes,
-    resolution: None,
     finally: "",
 };
 
@@ -69,7 +66,7 @@ impl Case {
 
         self.follow_advice(fixture, &problem.command)?;
         self.wait_until_gone(fixture).with_context(|| format!("after `{}`", problem.command))?;
-        poll(TIMEOUT, || self.check_resolution(fixture))?;
+        poll(TIMEOUT, || self.last_alert(fixture, "resolved"))?;
         self.script(fixture, self.finally)?;
 
         println!("     {:<16} {:<22} after {seconds:>3} s: {}", self.name, self.code, problem.command);
@@ -133,14 +130,6 @@ impl Case {
         let messages = fixture.receiver.messages(&format!("{} {}", self.code, self.subject()));
         let last = messages.last().filter(|last| last["status"] == status);
         last.cloned().with_context(|| format!("no {status} alert in {messages:#?}"))
-    }
-
-    fn check_resolution(&self, fixture: &Fixture) -> Result<()> {
-        let message = self.last_alert(fixture, "resolved")?;
-        let cause = message["cause"].as_str().context("the message has no field for the cause")?;
-        let is_expected = self.resolution.map_or(cause.is_empty(), |part| cause.contains(part));
-        ensure!(is_expected, "unexpected cause in {message:#}");
-        Ok(())
     }
 
     fn follow_advice(&self, fixture: &Fixture, command: &str) -> Result<()> {

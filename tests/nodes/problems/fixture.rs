@@ -42,7 +42,11 @@ impl Fixture {
         Ok(fixture)
     }
 
+    /// Adds the receiver, unless an earlier test of the suite has done so.
     pub(super) fn add_receiver(&self, delay: &str) -> Result<()> {
+        if self.office.ok(0, &["alert", "ls"])?.lines().any(|line| line.starts_with("hook ")) {
+            return Ok(());
+        }
         self.office.ok(0, &["alert", "add", "--name", "hook", "--delay", delay, &self.receiver.url]).map(drop)
     }
 

@@ -20,13 +20,12 @@ const APPLICATIONS: [(&str, &str); 7] = [
 const SLOW: &str = "app --detach --replicas 3 --publish 8002:80 --env START_SECONDS=13 --update-parallelism 2 \
                     --health-cmd 'test -e /tmp/ready' --health-interval 1s --health-start-period 2m";
 
-const CHANGES: [(&str, &str); 6] = [
+const CHANGES: [(&str, &str); 5] = [
     ("slow", "update --env-add RELEASE=2"),
     ("web", "shoal service update --env-add RELEASE=2 web; shoal service rollback web"),
     ("cache", "for _ in 1 2 3 4; do shoal restart cache; done"),
     ("slow", "shoal service scale slow=4"),
     ("web", "shoal node drain node2"),
-    ("web", "shoal node update --availability active node2"),
 ];
 
 pub(super) fn planned_changes_send_no_alert(fixture: &mut Fixture) -> Result<()> {
@@ -45,6 +44,9 @@ pub(super) fn planned_changes_send_no_alert(fixture: &mut Fixture) -> Result<()>
         fixture.ok(name, 1, script)?;
         fixture.ok("web", 1, "visit_often")?;
     }
+    stop_drained_node(fixture)?;
+    fixture.ok("web", 1, "shoal node update --availability active node2; visit_often")?;
+
     for host in 0..3 {
         fixture.office.cluster.hosts[host].end()?;
         fixture.office.start_again(host)?;
@@ -56,6 +58,19 @@ pub(super) fn planned_changes_send_no_alert(fixture: &mut Fixture) -> Result<()>
     fixture.ok("broken", 1, "app --detach --constraint node.hostname==none")?;
     fixture.receiver.expect("service-degraded broken", &["firing"])?;
     let requests = fixture.receiver.requests();
-    ensure!(requests.len() == 1, "{requests:#?}");
+    ensure!(requests.len() == 1 + fixture.receiver.messages("service-degraded pinned").len(), "{requests:#?}");
     Ok(())
+}
+
+/// Planned maintenance sends no alert, but a service that needs the node does.
+fn stop_drained_node(fixture: &mut Fixture) -> Result<()> {
+    fixture.office.cluster.hosts[1].end()?;
+    fixture.office.shows(0, "status", "warning: Node node2 is stopped for maintenance [node-maintenance]")?;
+
+    fixture.ok("pinned", 1, "app --detach --constraint node.hostname==node2")?;
+    fixture.receiver.expect("service-degraded pinned", &["firing"])?;
+    fixture.ok("pinned", 1, "shoal service rm pinned")?;
+
+    fixture.office.start_again(1)?;
+    fixture.office.cluster.ready().map(drop)
 }
