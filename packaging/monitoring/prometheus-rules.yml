@@ -8,11 +8,20 @@ groups:
       - alert: ShoalNodeDown
         expr: >-
           max by (node) (shoal_node_up) == 0
+          unless on (node) label_replace(shoal_problem{kind="node-maintenance"}, "node", "$1", "subject", "(.*)")
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "Node {{ $labels.node }} is down"
+      - alert: ShoalNodeMaintenanceTooLong
+        expr: >-
+          max by (subject) (shoal_problem{kind="node-maintenance"})
+        for: 1d
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.subject }} has been stopped for maintenance for a day"
       - alert: ShoalNodeStruggling
         expr: >-
           max by (subject) (shoal_problem{kind="node-struggling"})
@@ -32,8 +41,8 @@ groups:
       # Covers the problems that have no rule of their own.
       - alert: ShoalProblem
         expr: >-
-          max by (kind, subject) (shoal_problem{kind!~"node-(down|condition)|service-degraded|update-paused|job-.*",
-          kind!~"disk-full|certificate-expiring|write-conflict|alerts-failing|audit-log-incomplete"})
+          max by (kind, subject) (shoal_problem{kind!~"node-(down|maintenance|condition)|service-degraded|job-.*",
+          kind!~"update-paused|disk-full|certificate-expiring|write-conflict|alerts-failing|audit-log-incomplete"})
         for: 2m
         labels:
           severity: warning
