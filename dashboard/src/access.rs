@@ -100,28 +100,40 @@ impl Dashboard {
         self.backend.login(&REVOCATION).map(|revocation| revocation.until_ms)
     }
 
-    /// Creates a login, and returns it with its `Set-Cookie` header.
-    pub(crate) async fn sign_in(
-        &self,
-        cluster: &str,
-        token: String,
-        invitation: Invitation,
-    ) -> Result<(Login, String), String> {
-        let until_ms = now_ms().saturating_add(invitation.valid.as_millis() as u64);
-        let login = Login {
-            id: id_of(&token),
-            user: invitation.user,
-            is_read_only: invitation.is_read_only,
-            until_ms,
-            grant: invitation.grant,
-        };
+    /// Uses up the link in a request's cookie, and returns the new login with its `Set-Cookie` header. Returns `None`
+    /// if the request has no valid link.
+    pub(crate) async fn sign_in(&self, cluster: &str, headers: &HeaderMap) -> Option<Result<(Login, String), String>> {
+        // After a double click, the second request waits for the login that the first request stores.
+        let _turn = self.signing_in.lock().await;
 
-        self.backend.add_login(login.clone()).await?;
-        Ok((login, self.cookie(cluster, &token, invitation.valid)))
+        for value in cookies(&link_name(cluster), headers) {
+            if let Some(login) = self.valid_login(&id_of(&value)) {
+                let valid = Duration::from_millis(login.until_ms.saturating_sub(now_ms()));
+                return Some(Ok((login, self.cookie(cluster, &value, valid))));
+            }
+
+            let Some((token, _)) = value.split_once('.') else { continue };
+            let Some(invitation) = self.links.redeem(token, Instant::now(), self.last_revocation()) else { continue };
+            let login = Login {
+                id: id_of(&value),
+                user: invitation.user,
+                is_read_only: invitation.is_read_only,
+                until_ms: now_ms().saturating_add(invitation.valid.as_millis() as u64),
+                grant: invitation.grant,
+            };
+            let stored = self.backend.add_login(login.clone()).await;
+            return Some(stored.map(|()| (login, self.cookie(cluster, &value, invitation.valid))));
+        }
+        None
+    }
+
+    /// Returns the `Set-Cookie` headers that remove the login, and any link that the browser has opened since.
+    pub(crate) fn expired_cookies(&self, cluster: &str) -> [String; 2] {
+        [cluster, &link_name(cluster)].map(|name| self.cookie(name, "", Duration::ZERO))
     }
 
     /// Returns a `Set-Cookie` header. Browsers ignore the port of a cookie, so its name identifies the cluster.
-    pub(crate) fn cookie(&self, cluster: &str, token: &str, valid: Duration) -> String {
+    fn cookie(&self, cluster: &str, token: &str, valid: Duration) -> String {
         let is_https = self.settings.origin.as_ref().is_some_and(|origin| origin.starts_with("https:"));
         let secure = if is_https { "; Secure" } else { "" };
         let seconds = valid.as_millis().div_ceil(1_000);
@@ -130,8 +142,8 @@ impl Dashboard {
 
     /// Returns the login that a request's cookie belongs to.
     pub(crate) fn login_of(&self, cluster: &str, headers: &HeaderMap) -> Option<Login> {
-        // If the user clicks twice, the browser drops the response with the login's cookie.
-        let tokens = [cookies(cluster, headers), cookies(&format!("{cluster}-link"), headers)].concat();
+        // A script may keep only the link's cookie.
+        let tokens = [cookies(cluster, headers), cookies(&link_name(cluster), headers)].concat();
         tokens.iter().find_map(|token| self.valid_login(&id_of(token)))
     }
 
@@ -140,18 +152,7 @@ impl Dashboard {
     /// The value becomes the token of the login. Its random suffix excludes everyone else who has seen the link.
     pub(crate) fn link_cookie(&self, cluster: &str, token: &str, valid: Duration) -> String {
         let value = format!("{token}.{}", random_token());
-        self.cookie(&format!("{cluster}-link"), &value, valid.max(LINK_LIFETIME))
-    }
-
-    /// Uses up the link in a request's cookie. Returns the cookie's value and the link's invitation.
-    pub(crate) fn redeem_link(&self, cluster: &str, headers: &HeaderMap) -> Option<(String, Invitation)> {
-        for value in cookies(&format!("{cluster}-link"), headers) {
-            let Some((token, _)) = value.split_once('.') else { continue };
-            if let Some(invitation) = self.links.redeem(token, Instant::now(), self.last_revocation()) {
-                return Some((value, invitation));
-            }
-        }
-        None
+        self.cookie(&link_name(cluster), &value, valid.max(LINK_LIFETIME))
     }
 
     /// Returns a login unless it has expired or was revoked.
@@ -159,6 +160,11 @@ impl Dashboard {
         let login = self.backend.login(id).filter(|login| login.until_ms > now_ms())?;
         Some(Login { is_read_only: login.is_read_only || self.settings.is_read_only, ..login })
     }
+}
+
+/// Returns the name of the cookie that holds a link.
+fn link_name(cluster: &str) -> String {
+    format!("{cluster}-link")
 }
 
 /// Returns the values of the cookies `shoal-NAME`.

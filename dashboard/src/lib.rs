@@ -32,7 +32,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use shoal_cluster::ObjectId;
 use shoal_cluster::intent::model::monitoring::Login;
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 pub use crate::access::Invitation;
 use crate::access::Links;
@@ -85,6 +85,8 @@ pub struct Dashboard {
     backend: Arc<dyn Backend>,
     settings: Settings,
     links: Links,
+    /// Held while a link becomes a login.
+    signing_in: Mutex<()>,
     history: History,
     tabs: Arc<Semaphore>,
 }
@@ -92,7 +94,14 @@ pub struct Dashboard {
 impl Dashboard {
     pub fn new(backend: Box<dyn Backend>, settings: Settings, history: History) -> Arc<Self> {
         let tabs = Arc::new(Semaphore::new(TABS_MAX));
-        Arc::new(Self { backend: backend.into(), settings, links: Links::default(), history, tabs })
+        Arc::new(Self {
+            backend: backend.into(),
+            settings,
+            links: Links::default(),
+            signing_in: Mutex::default(),
+            history,
+            tabs,
+        })
     }
 
     pub fn router(self: Arc<Self>) -> Router {

@@ -6,18 +6,19 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use shoal_cluster::intent::model::monitoring::Login;
 use tokio::time::timeout;
 
 use crate::address::Address;
 use crate::layout::{self, Notice, Welcome};
 use crate::pages::Context;
-use crate::{Dashboard, Invitation, access, actions, assets, live, logs, measurements, pages};
+use crate::{Dashboard, access, actions, assets, live, logs, measurements, pages};
 
 /// Pages can load only this node's own files, and can contain no inline script or style.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const LINK_INVALID: &str = "This link has expired or was already used";
 const FORM_BYTES_MAX: usize = 4_096;
 const FORM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -58,17 +59,26 @@ async fn route(
         Err(reason) => return Notice::unavailable(reason).into_response(),
     };
 
-    // A preview also requests icons, possibly with its cookies. Only the request for a page uses up a link.
+    let login = dashboard.login_of(&cluster, headers);
+
+    // A script signs in by requesting any page after the link, but only the button replaces an existing login. A
+    // preview also requests icons, possibly with its cookies, so other requests do not use up a link.
     if method == Method::GET
+        && login.is_none()
         && layout::is_in_section(&address)
-        && let Some((token, invitation)) = dashboard.redeem_link(&cluster, headers)
+        && let Some(signed_in) = dashboard.sign_in(&cluster, headers).await
     {
-        return sign_in(&dashboard, &cluster, token, invitation, &address).await;
+        return match signed_in {
+            Ok((login, cookie)) => {
+                ([(header::SET_COOKIE, cookie)], show(&dashboard, &login, &address, None).await).into_response()
+            }
+            Err(error) => Notice::unavailable(&error).into_response(),
+        };
     }
 
-    let login = dashboard.login_of(&cluster, headers);
     match (method.as_str(), address.segments().as_slice(), login) {
         ("GET" | "HEAD", ["login"], login) => welcome(&dashboard, &cluster, address.get("token"), login.is_some()),
+        ("GET", ["login", "confirm"], _) => sign_in(&dashboard, &cluster, headers).await,
         ("GET", ["live", ..], login) => live::open(dashboard, login, address),
         (_, _, None) => Notice::signed_out("You are not signed in").into_response(),
         ("GET", ["logs", "download"], Some(login)) => logs::download(&dashboard, &login, &address).await,
@@ -90,29 +100,24 @@ fn welcome(dashboard: &Dashboard, cluster: &str, token: &str, is_signed_in: bool
             ([(header::SET_COOKIE, dashboard.link_cookie(cluster, token, invitation.valid))], page).into_response()
         }
         None if is_signed_in => Redirect::to("/").into_response(),
-        None => Notice::signed_out("This link has expired or was already used").into_response(),
+        None => Notice::signed_out(LINK_INVALID).into_response(),
     }
 }
 
-async fn sign_in(
-    dashboard: &Dashboard,
-    cluster: &str,
-    token: String,
-    invitation: Invitation,
-    address: &Address,
-) -> Response {
-    match dashboard.sign_in(cluster, token, invitation).await {
-        Ok((login, cookie)) => {
-            ([(header::SET_COOKIE, cookie)], show(dashboard, &login, address, None).await).into_response()
-        }
-        Err(error) => Notice::unavailable(&error).into_response(),
+/// Handles the button of a link.
+async fn sign_in(dashboard: &Dashboard, cluster: &str, headers: &HeaderMap) -> Response {
+    match dashboard.sign_in(cluster, headers).await {
+        Some(Ok((_, cookie))) => ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response(),
+        Some(Err(error)) => Notice::unavailable(&error).into_response(),
+        None => Notice::signed_out(LINK_INVALID).into_response(),
     }
 }
 
 async fn sign_out(dashboard: &Dashboard, cluster: &str, login: &Login) -> Response {
     match dashboard.backend.remove_login(login).await {
         Ok(()) => {
-            ([(header::SET_COOKIE, dashboard.cookie(cluster, "", Duration::ZERO))], Redirect::to("/")).into_response()
+            let cookies = dashboard.expired_cookies(cluster).map(|cookie| (header::SET_COOKIE, cookie));
+            (AppendHeaders(cookies), Redirect::to("/")).into_response()
         }
         Err(error) => Notice::unavailable(&error).into_response(),
     }

@@ -42,6 +42,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     access::link_works_once_and_other_sites_are_rejected,
     access::read_only_login_changes_nothing,
     access::only_administrators_see_keys_and_receivers,
+    access::opening_a_link_keeps_the_login,
     changes::actions_need_confirmation,
     changes::rollout_is_shown_live,
     changes::canary_is_shown_and_promoted,

@@ -96,6 +96,27 @@ pub(super) fn link_works_once_and_other_sites_are_rejected(fixture: &mut Fixture
     })
 }
 
+pub(super) fn opening_a_link_keeps_the_login(fixture: &mut Fixture) -> Result<()> {
+    let Fixture { browser, office, .. } = fixture;
+    let link = office.ok(0, &["dashboard", "--no-open", "--read-only"])?;
+    let path = link.trim().trim_start_matches(&browser.origin);
+
+    browser.open(path)?;
+    browser.open("/nodes/node1")?;
+    browser.has("a[href='/confirm/drain/node1']", 1)?;
+
+    browser.click(".session button:not([type])")?;
+    browser.shows("h1", "You are not signed in")?;
+    browser.sign_in(office)?;
+
+    // The link is still unused, and its button replaces the login, also after a double click.
+    browser.open(path)?;
+    browser.evaluate("fetch(document.forms[0].action, { redirect: 'manual' }).then(() => true)")?;
+    browser.click("[data-welcome] button")?;
+    browser.shows(".session", "read-only")?;
+    browser.sign_in(office)
+}
+
 pub(super) fn read_only_login_changes_nothing(fixture: &mut Fixture) -> Result<()> {
     let (browser, office) = fixture.with_services()?;
     let origin = &browser.origin;
