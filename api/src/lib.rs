@@ -14,6 +14,7 @@ pub mod error;
 pub mod escape;
 pub mod extra_hosts;
 pub mod firewall;
+pub mod forecast;
 pub mod ignore;
 pub mod labels;
 pub mod lenient;

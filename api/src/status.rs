@@ -354,6 +354,9 @@ pub struct PlanAnswer {
     pub moved: u64,
     /// The slots that would move, up to 10,000.
     pub moves: Vec<Moved>,
+    /// The services that would lose or move a working task, starting with the worst outcome.
+    #[serde(default)]
+    pub impacts: Vec<crate::forecast::Impact>,
     /// Number of slots that would have no node.
     pub pending: u64,
     /// The resulting node of each slot, sorted by service and slot, up to 100,000.

@@ -90,6 +90,8 @@ pub struct DrainStatus {
     pub drained: bool,
     /// The services with tasks that cannot run while the node is drained.
     pub blocked: Vec<BlockedService>,
+    /// The jobs whose running tasks the drain interrupts. Release 0.5.0 does not send this field.
+    pub jobs: Option<Vec<RunningJob>>,
     /// The services on other nodes that stop if this node shuts down, because the others then lack a majority.
     pub needed_by: Vec<String>,
     /// Before format 19, describes each task that moves away from its data in a host path.
@@ -109,7 +111,7 @@ pub struct BlockedService {
     pub service: String,
     /// The number of tasks that cannot move.
     pub tasks: usize,
-    /// The number of tasks that keep running on other nodes.
+    /// The number of tasks that keep running on other nodes. Failing tasks do not replace one that works.
     pub remaining: usize,
     /// The volumes that tie these tasks to the node, and with which they can move.
     pub volumes: Vec<String>,
@@ -125,6 +127,28 @@ impl BlockedService {
             format!("service {service} cannot move and stops: {reason}")
         } else {
             format!("service {service} loses {tasks} of its {} tasks: {reason}", tasks + remaining)
+        }
+    }
+}
+
+/// A job with running tasks on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunningJob {
+    pub service: String,
+    /// The IDs of the tasks.
+    pub tasks: Vec<String>,
+    /// Why the tasks cannot start again on another node, if that is the case.
+    pub obstacle: Option<String>,
+}
+
+impl RunningJob {
+    /// Describes the effect that the absence of its node has on the job.
+    pub fn describe(&self, node: &str) -> String {
+        let interrupted = format!("job {} is interrupted, and starts again from the beginning", self.service);
+        match &self.obstacle {
+            Some(obstacle) => format!("{interrupted} when {node} is back: {obstacle}"),
+            None => format!("{interrupted} on another node"),
         }
     }
 }

@@ -140,7 +140,14 @@ pub(crate) async fn poll(
             sleep(pause).await;
         }
     };
-    tokio::join!(objects, poll_figures(dashboard, api, address, measured));
+    let volumes = async {
+        while let ["nodes", _] = address.segments().as_slice() {
+            let volumes = api.unmeasured_volumes().await.map_err(|error| error.to_string());
+            measured.send_modify(|measured| measured.volumes = Some(volumes));
+            sleep(VOLUMES_INTERVAL).await;
+        }
+    };
+    tokio::join!(objects, volumes, poll_figures(dashboard, api, address, measured));
 }
 
 /// Reads the task or the containers of a page, and returns the time until the next reading.

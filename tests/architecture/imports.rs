@@ -135,6 +135,7 @@ const OPERATIONS_LAYERS: &[&str] = &[
     "status",
     "canary",
     "events",
+    "forecast",
     "drain",
     "volumes",
     "backups",

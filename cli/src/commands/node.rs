@@ -2,6 +2,7 @@
 
 pub(super) mod add;
 mod drain;
+mod jobs;
 mod reboot;
 
 use std::process::ExitCode;

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use bollard::models::TaskState;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use shoal_api::forecast::Outcome;
 use shoal_api::status::{PlanAnswer, WhyAnswer};
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -168,6 +169,7 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
             answer.assignments.iter().map(|task| [task.slot.clone(), task.node.clone()]).collect();
         lines.push(String::new());
         lines.extend(table(["TASK", if changed { "NODE THEN" } else { "NODE" }], &rows));
+        lines.extend(omitted(rows.len(), answer.nodes.iter().map(|node| node.then).sum()));
         lines.push(String::new());
     }
 
@@ -177,6 +179,10 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
             let from = moved.from.as_deref().unwrap_or("pending");
             let to = moved.to.as_deref().unwrap_or("pending");
             lines.push(format!("  {}: {from} → {to} ({})", moved.slot, moved.why));
+        }
+        lines.extend(omitted(answer.moves.len(), answer.moved));
+        for impact in answer.impacts.iter().filter(|impact| impact.outcome != Outcome::Available) {
+            lines.push(format!("{} {}", impact.service, impact.outcome.predicate()));
         }
         if answer.approximate {
             let note = "This is an estimate. The real result can differ, depending on the order in which tasks start.";
@@ -190,6 +196,12 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
         lines.push(warning);
     }
     lines
+}
+
+/// The daemon limits the length of its lists.
+fn omitted(listed: usize, total: u64) -> Option<String> {
+    let more = total.saturating_sub(listed as u64);
+    (more > 0).then(|| format!("and {more} more"))
 }
 
 #[cfg(test)]
@@ -214,6 +226,7 @@ mod tests {
             nodes: vec![NodePlan { name: "a".to_owned(), tasks: 1, then: u64::from(count) }],
             moved: 0,
             moves: Vec::new(),
+            impacts: Vec::new(),
             pending: 0,
             assignments: (1..=count).map(assigned).collect(),
             reserved: Reserved { cpu_percent, memory_percent: 10 },

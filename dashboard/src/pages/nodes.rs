@@ -1,5 +1,7 @@
 //! The list of nodes, and the page of one node.
 
+use std::collections::BTreeSet;
+
 use askama::Template;
 use shoal_api::escape::short_line;
 use shoal_cluster::intent::model::node::Availability;
@@ -8,7 +10,7 @@ use super::{Content, Context};
 use crate::address::matches;
 use crate::format::counted;
 use crate::history::Subject;
-use crate::snapshot::{Node, Volume};
+use crate::snapshot::Node;
 use crate::widgets::{
     Badge, Charts, ContainerTable, DETAIL_BYTES_MAX, Empty, Meter, Pager, Problems, Search, Squares, TaskTable,
 };
@@ -36,13 +38,12 @@ struct Detail<'a> {
     node: &'a Node,
     badge: Badge,
     may_change: bool,
-    is_active: bool,
     problems: Problems,
     meters: [Meter; 3],
     charts: Charts<'a>,
     containers: ContainerTable<'a>,
     labels: Vec<String>,
-    volumes: Vec<&'a Volume>,
+    volumes: BTreeSet<&'a str>,
     tasks: TaskTable<'a>,
 }
 
@@ -75,17 +76,24 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Content {
     let mut services: Vec<_> = snapshot.services.iter().collect();
     services.retain(|service| service.tasks.iter().any(|task| task.node == Some(position)));
 
+    // The volumes of global services and of standalone containers are not assigned, so only their node knows them.
+    let assigned = snapshot.volumes.iter().filter(|volume| volume.node == Some(position));
+    let mut volumes: BTreeSet<&str> = assigned.map(|volume| volume.name.as_str()).collect();
+    if let Some(Ok(found)) = &context.measurements.volumes {
+        let here = found.volumes.iter().filter(|volume| volume.node.as_ref() == Some(&node.name));
+        volumes.extend(here.map(|volume| volume.name.as_str()));
+    }
+
     let page = Detail {
         charts: Charts::new(context, Subject::Node(node.id), &services, context.measurements.load_of(&[node])).await,
         containers: ContainerTable::new(context),
         node,
         badge: Badge::of_node(node),
         may_change: context.may_change(None),
-        is_active: node.availability == Availability::Active,
         problems: Problems::of_page(context, &format!("/nodes/{}", node.name)),
         meters: Meter::of_nodes(&[node], context.measurements),
         labels: node.labels.iter().map(|label| short_line(label, DETAIL_BYTES_MAX)).collect(),
-        volumes: snapshot.volumes.iter().filter(|volume| volume.node == Some(position)).collect(),
+        volumes,
         tasks: TaskTable::new(context, snapshot.tasks().filter(|(_, task)| task.node == Some(position)).collect()),
     };
     Content::new("Nodes", &node.name, &page)

@@ -1,15 +1,13 @@
 //! Shows what would happen if the selected nodes failed. The forecast comes from the planner, as for `shoal plan`.
 
-mod impact;
-
 use std::collections::{BTreeSet, HashMap};
 
 use askama::Template;
 use shoal_api::escape::short_line;
+use shoal_api::forecast::{Impact, Outcome};
 use shoal_api::status::{Moved, PlanAnswer};
 use shoal_client::ClientError;
 
-use self::impact::{Impact, Outcome, service_of};
 use super::{Content, Context};
 use crate::format::counted;
 use crate::snapshot::{Amounts, Node, Service, Snapshot, Volume};
@@ -45,7 +43,7 @@ struct Forecast<'a> {
     waiting_volumes: usize,
     volumes: Vec<(&'a Volume, &'a str)>,
     affected: usize,
-    services: Vec<(Badge, Impact<'a>)>,
+    services: Vec<(Badge, Impact)>,
     /// The moves, starting with the slots that would get no node.
     moves: Vec<Moved>,
     pager: Pager,
@@ -116,17 +114,24 @@ fn cards<'a>(snapshot: &'a Snapshot, failed: &BTreeSet<usize>, plan: &PlanAnswer
 
 fn forecast<'a>(context: &Context<'a>, failed: &BTreeSet<usize>, plan: &PlanAnswer) -> Forecast<'a> {
     let snapshot = context.snapshot;
-    let impacts = impact::of_services(snapshot, plan);
-    let (tone, headline) = headline(&impacts);
+    let (tone, headline) = headline(&plan.impacts);
 
     let mut notes = Vec::new();
-    if !impact::survivors(snapshot, failed).any(|node| node.is_manager) {
+    let mut survivors = snapshot.nodes.iter().enumerate().filter(|(position, _)| !failed.contains(position));
+    if !survivors.any(|(_, node)| node.state.is_up() && node.is_manager) {
         notes.push("No manager would be left, so the cluster would accept no changes until one returns.");
     }
 
-    let unlisted = snapshot.services.iter().filter(|service| service.is_global || impact::has_ended(service));
-    let unlisted: BTreeSet<&str> = unlisted.map(|service| service.name.as_str()).collect();
-    let moves = plan.moves.iter().filter(|moved| moved.from.is_some() && !unlisted.contains(service_of(&moved.slot)));
+    if plan.moved > plan.moves.len() as u64 {
+        notes.push("So many tasks would move that only some of them are counted and listed.");
+    }
+
+    // Moves matter only for services with a working task, and the tasks of a global service never move.
+    let mut listed: BTreeSet<&str> = plan.impacts.iter().map(|impact| impact.service.as_str()).collect();
+    for service in snapshot.services.iter().filter(|service| service.is_global) {
+        listed.remove(service.name.as_str());
+    }
+    let moves = plan.moves.iter().filter(|moved| moved.from.is_some() && listed.contains(service_of(&moved.slot)));
     let mut moves: Vec<&Moved> = moves.collect();
     moves.sort_by_key(|moved| (moved.to.is_some(), service_of(&moved.slot)));
     let stuck = moves.iter().filter(|moved| moved.to.is_none()).count();
@@ -145,8 +150,8 @@ fn forecast<'a>(context: &Context<'a>, failed: &BTreeSet<usize>, plan: &PlanAnsw
         stuck,
         waiting_volumes: volumes.clone().count(),
         volumes: volumes.take(LISTED_MAX).collect(),
-        affected: impacts.len(),
-        services: impacts.into_iter().take(LISTED_MAX).map(|impact| (impact.outcome().badge(), impact)).collect(),
+        affected: plan.impacts.len(),
+        services: plan.impacts.iter().take(LISTED_MAX).map(|impact| (badge(impact.outcome), impact.clone())).collect(),
         moves: moves
             .into_iter()
             .map(|moved| Moved { why: short_line(&moved.why, DETAIL_BYTES_MAX), ..moved.clone() })
@@ -156,17 +161,27 @@ fn forecast<'a>(context: &Context<'a>, failed: &BTreeSet<usize>, plan: &PlanAnsw
 }
 
 /// Describes the worst outcome. `impacts` is sorted by outcome.
-fn headline(impacts: &[Impact<'_>]) -> (&'static str, String) {
-    let worst = impacts.first().map_or(Outcome::Available, Impact::outcome);
-    let services = match impacts.iter().filter(|impact| impact.outcome() == worst).collect::<Vec<_>>().as_slice() {
-        [only] => only.service.name.clone(),
-        several => counted(several.len(), "service"),
+fn headline(impacts: &[Impact]) -> (&'static str, String) {
+    let worst = impacts.first().map_or(Outcome::Available, |impact| impact.outcome);
+    let services = match impacts.iter().take_while(|impact| impact.outcome == worst).count() {
+        _ if worst == Outcome::Available => "Every working service".to_owned(),
+        1 => impacts[0].service.clone(),
+        several => counted(several, "service"),
     };
+    (badge(worst).tone, format!("{services} {}", worst.predicate()))
+}
 
-    match worst {
-        Outcome::Stops => ("bad", format!("{services} would stop")),
-        Outcome::Shrinks => ("warn", format!("{services} would run with fewer tasks")),
-        Outcome::Restarts => ("warn", format!("{services} would be down for a moment")),
-        Outcome::Available => ("ok", "Every service would keep running".to_owned()),
+fn badge(outcome: Outcome) -> Badge {
+    match outcome {
+        Outcome::Stops => Badge::new("bad", "Stops"),
+        Outcome::Outage => Badge::new("warn", "Outage"),
+        Outcome::Interrupted => Badge::new("warn", "Interrupted"),
+        Outcome::Shrinks => Badge::new("warn", "Fewer tasks"),
+        Outcome::Available => Badge::new("ok", "Keeps running"),
     }
+}
+
+/// Returns the service of a slot such as `web.1`.
+fn service_of(slot: &str) -> &str {
+    slot.rsplit_once('.').map_or(slot, |(service, _)| service)
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use shoal_api::escape;
-use shoal_api::storage::{BlockedService, DrainStatus};
+use shoal_api::forecast::Outcome;
+use shoal_api::storage::{BlockedService, DrainStatus, RunningJob};
+use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::home::FORMAT_WITH_HOMES;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::mounts::MountClass;
@@ -22,10 +24,12 @@ use tokio::task::JoinError;
 use crate::describe::attempts;
 use crate::describe::names::{node_name, service_name, slot_name};
 use crate::describe::ties::Tie;
+use crate::forecast::Prediction;
+use crate::status::ServiceStatus;
 
 type Slot = (ServiceId, u32);
 
-/// Returns a warning for each service that loses tasks while a node is drained.
+/// Returns a warning for each service that loses tasks while a node is drained, and for each interrupted job.
 pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, JoinError> {
     let status = status(views, id).await?;
     let mut waiting = status.blocked.iter().filter(|blocked| blocked.tasks > 0);
@@ -33,6 +37,7 @@ pub async fn warnings(views: Arc<Views>, id: NodeId) -> Result<Vec<String>, Join
     if waiting.any(|blocked| !blocked.volumes.is_empty()) {
         warnings.push(format!("to move the volumes, run `shoal node drain --move-volumes {}`", status.node));
     }
+    warnings.extend(status.jobs.iter().flatten().map(|job| job.describe(&status.node)));
     warnings.extend(status.left_behind);
     Ok(warnings)
 }
@@ -71,67 +76,104 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
     let stopped = tasks().filter(|task| task.report.state == TaskState::Shutdown).map(slot_of);
     let affected: BTreeSet<Slot> = live.iter().copied().chain(stopped).collect();
 
-    let forecast = Forecast::of(Inputs::clone(&views.inputs), &[Change::Drain(id)]);
+    let changes = [Change::Drain(id)];
+    let prediction = Prediction::of(views, &changes);
+    let forecast = &prediction.forecast;
+
+    let mut blocked = Vec::new();
+    let mut jobs = Vec::new();
+    for service in views.services.iter() {
+        if service.spec.mode.is_job() {
+            jobs.extend(running_job(views, &prediction, service, id));
+        } else {
+            blocked.extend(blocked_service(views, &prediction, service, id, &affected));
+        }
+    }
+
     let is_moving = |slot: &&Slot| views.assignments.get(slot).is_some_and(|at| is_starting(views, slot, *at));
     DrainStatus {
         node: node_name(views, &id),
         up: is_up(views, &id),
         drained: views.nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain),
-        blocked: blocked(views, &forecast, id, &affected),
-        needed_by: needed_by(views, &forecast, id),
-        left_behind: left_behind(views, &forecast, id, &live),
+        blocked,
+        jobs: Some(jobs),
+        needed_by: needed_by(views, forecast, id),
+        left_behind: left_behind(views, forecast, id, &live),
         running: live.iter().map(|slot| slot_name(views, slot)).collect(),
         starting: affected.iter().filter(is_moving).map(|slot| slot_name(views, slot)).collect(),
         images: copies::moving(views, &id),
     }
 }
 
-/// Returns the services that have slots without a node once the node `id` is drained, because of that drain.
+/// Describes a service if it has slots without a node once the node `id` is drained, because of that drain.
 ///
 /// Slots that have completed do not count as tasks. Their service is still listed if it has volumes on the node, so
 /// that `--move-volumes` moves them. The volumes of a slot with a host path are not listed, because it cannot follow.
-fn blocked(views: &Views, forecast: &Forecast, id: NodeId, affected: &BTreeSet<Slot>) -> Vec<BlockedService> {
-    let before = forecast.before.assignments();
-    let after = forecast.after.assignments();
+fn blocked_service(
+    views: &Views,
+    prediction: &Prediction<'_>,
+    service: &Service,
+    id: NodeId,
+    affected: &BTreeSet<Slot>,
+) -> Option<BlockedService> {
+    let Prediction { before, after, .. } = prediction;
+    let is_global = service.spec.mode.is_global();
+    let tie_here = |slot: u32| Tie::of(views, service, slot).filter(|tie| tie.node == id);
 
-    let mut blocked = Vec::new();
-    for service in replicated(views) {
-        let tie_here = |slot: u32| Tie::of(views, service, slot).filter(|tie| tie.node == id);
-        let is_blocked = |number: &u32| {
-            let slot = (service.id, *number);
-            let is_affected = before.get(&slot).is_some() || affected.contains(&slot);
-            after.get(&slot).is_none() && (is_affected || tie_here(*number).is_some())
-        };
+    // Once the drain has begun, the plan no longer shows which replicas have lost their node through it.
+    let has_left = |number: &u32| affected.contains(&(service.id, *number)) || tie_here(*number).is_some();
+    let mut slots: BTreeSet<u32> = service.spec.slot_numbers().filter(has_left).collect();
+    slots.extend(before.slots(&service.id).map(|(number, _)| number));
+    slots.retain(|number| service.spec.has_slot(*number) && after.get(&(service.id, *number)).is_none());
+    let first = *slots.first()?;
 
-        let slots: Vec<u32> = (1..=service.spec.replicas).filter(is_blocked).collect();
-        let Some(first) = slots.first() else { continue };
-        let tasks = slots.iter().filter(|slot| !attempts::is_done(views, (service.id, **slot))).count();
-        let ties: Vec<Tie> = slots.iter().filter_map(|slot| tie_here(*slot)).collect();
-        let movable = ties.iter().filter(|tie| tie.is_movable());
-        let volumes: BTreeSet<String> = movable.flat_map(Tie::names).map(ToString::to_string).collect();
-        let volumes: Vec<String> = volumes.into_iter().collect();
-        if tasks == 0 && volumes.is_empty() {
-            continue;
-        }
+    // The other slots are no help if their tasks do not work.
+    let impact = prediction.impact(&ServiceStatus::of(views, service, now_ms()));
+    let stops = impact.is_some_and(|impact| impact.outcome == Outcome::Stops);
+    let remaining = if stops { 0 } else { after.slots(&service.id).count() };
 
-        let node = node_name(views, &id);
-        let reason = match (ties.iter().find(|tie| !tie.is_expected()), volumes.as_slice()) {
-            (Some(tie), _) => tie.describe(views, "it"),
-            (None, []) => {
-                forecast.after.why(&service.id, *first).map_or("no suitable node".to_owned(), |why| why.to_string())
-            }
-            (None, [volume]) => format!("its volume {volume} is on {node}"),
-            (None, several) => format!("its volumes {} are on {node}", several.join(", ")),
-        };
-        blocked.push(BlockedService {
-            service: service.spec.name.to_string(),
-            tasks,
-            remaining: after.slots(&service.id).count(),
-            volumes,
-            reason,
-        });
+    let tasks = slots.iter().filter(|slot| !attempts::is_done(views, (service.id, **slot))).count();
+    let ties: Vec<Tie> = slots.iter().filter_map(|slot| tie_here(*slot)).collect();
+    let movable = ties.iter().filter(|tie| tie.is_movable());
+    let volumes: BTreeSet<String> = movable.flat_map(Tie::names).map(ToString::to_string).collect();
+    let volumes: Vec<String> = volumes.into_iter().collect();
+    // A global service is meant to lose its task on a drained node.
+    if (tasks == 0 && volumes.is_empty()) || (is_global && remaining > 0) {
+        return None;
     }
-    blocked
+
+    let node = node_name(views, &id);
+    let reason = match (ties.iter().find(|tie| !tie.is_expected()), volumes.as_slice()) {
+        (Some(tie), _) => tie.describe(views, "it"),
+        (None, []) if is_global => "it is a global service, and no other node has a task of it that works".to_owned(),
+        (None, []) => why_unplaced(prediction, service, first),
+        (None, [volume]) => format!("its volume {volume} is on {node}"),
+        (None, several) => format!("its volumes {} are on {node}", several.join(", ")),
+    };
+    Some(BlockedService { service: service.spec.name.to_string(), tasks, remaining, volumes, reason })
+}
+
+/// Describes a job if it has begun work on the node `id`.
+fn running_job(views: &Views, prediction: &Prediction<'_>, job: &Service, id: NodeId) -> Option<RunningJob> {
+    let on_node = views.tasks_of(&job.id).iter().filter(|task| task.node == id && task.reachable);
+    let tasks: Vec<&TaskView> =
+        on_node.filter(|task| (TaskState::Preparing..=TaskState::Running).contains(&task.report.state)).collect();
+    if tasks.is_empty() {
+        return None;
+    }
+
+    let unplaced = tasks.iter().find(|task| prediction.after.get(&slot_of(task)).is_none());
+    let obstacle = unplaced.map(|task| match Tie::of(views, job, task.report.slot) {
+        Some(tie) => tie.cause(views, "it"),
+        None if job.spec.mode.is_global() => "it is a global job".to_owned(),
+        None => why_unplaced(prediction, job, task.report.slot),
+    });
+    let tasks = tasks.iter().map(|task| task.report.id.to_string()).collect();
+    Some(RunningJob { service: job.spec.name.to_string(), tasks, obstacle })
+}
+
+fn why_unplaced(prediction: &Prediction<'_>, service: &Service, slot: u32) -> String {
+    prediction.forecast.after.why(&service.id, slot).map_or("no suitable node".to_owned(), |why| why.to_string())
 }
 
 /// Describes the slots that move away from a host path, which happens only before the cluster has homes.
@@ -246,6 +288,29 @@ mod tests {
 
         views.attempts.insert((views.services[DB].id, 1), Attempts { next: Next::Done, ..Attempts::default() });
         assert!(status_of(&views, node(1)).blocked.is_empty());
+    }
+
+    #[test]
+    fn global_service_blocks_only_if_no_other_node_has_a_working_task() {
+        let mut views = views();
+        views.services[1].spec.mode = Mode::Global;
+        let web = ServiceInput { global: true, ..ServiceInput::plain(views.services[1].id, 0) };
+        views.inputs = Arc::new(Inputs::new(vec![web], vec![node_input(1, "node-a"), node_input(2, "node-b")]));
+        views.assignments = Placement::of(Inputs::clone(&views.inputs)).assignments();
+
+        let task_in = |((_, slot), node)| {
+            let mut task = TaskView { node, ..views.tasks[1].clone() };
+            task.report.slot = slot;
+            task
+        };
+        let mut tasks: Vec<TaskView> = views.assignments.iter().map(task_in).collect();
+        views.tasks = tasks.clone().into();
+        assert_eq!(status_of(&views, node(1)).blocked, []);
+
+        tasks.retain(|task| task.node == node(1));
+        views.tasks = tasks.into();
+        let blocked = status_of(&views, node(1)).blocked;
+        assert!(blocked[0].describe().starts_with("service web cannot move and stops: it is a global"), "{blocked:?}");
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod describe;
 pub mod drain;
 pub mod events;
+pub mod forecast;
 pub mod membership;
 pub mod monitoring;
 pub mod preview;

@@ -22,6 +22,11 @@ impl Client {
         self.get(&["shoal", "volumes"]).filters(filters).parse().await
     }
 
+    /// Lists the volumes of all nodes without their sizes, so that no node has to read their directories.
+    pub async fn unmeasured_volumes(&self) -> Result<ClusterVolumes> {
+        self.get(&["shoal", "volumes"]).query("unmeasured", true).parse().await
+    }
+
     /// Finds one volume and its copies on all nodes.
     pub async fn locate_volume(&self, volume: &str) -> Result<ClusterVolumes> {
         self.get(&["shoal", "volumes"]).query("volume", volume).parse().await

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use bollard::models::{Node, Service, TaskState};
+use bollard::models::{Node, Service};
 use shoal_api::status::Status;
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -38,7 +38,8 @@ impl Services {
             let status = service.service_status.unwrap_or_default();
             if !is_job(&spec) {
                 let running = status.running_tasks.unwrap_or(0);
-                let desired = status.desired_tasks.unwrap_or(0);
+                // A one-time task that has done its work is not missing.
+                let desired = status.desired_tasks.unwrap_or(0).saturating_sub(status.completed_tasks.unwrap_or(0));
                 counts.insert(spec.name.unwrap_or_default(), Tasks { running, desired });
             }
         }
@@ -83,26 +84,6 @@ impl<'a> Cluster<'a> {
         }
         nodes.sort_by_key(|node| node.manager_status.is_some());
         Ok(nodes)
-    }
-
-    /// Returns the unfinished tasks of jobs on a node: the name of the job, by task ID.
-    pub async fn running_jobs(&self, node: &str) -> anyhow::Result<BTreeMap<String, String>> {
-        // The tasks come first, so that a job which is created in between is not mistaken for a removed service.
-        let tasks = self.client.tasks(&Filters::by("node", node)).await?;
-        let services = self.client.services(&Filters::none()).await?;
-
-        let mut jobs = BTreeMap::new();
-        for task in tasks {
-            let state = task.status.and_then(|status| status.state);
-            let service = services.iter().find(|service| service.id == task.service_id);
-            if let Some(spec) = service.and_then(|service| service.spec.as_ref())
-                && is_job(spec)
-                && matches!(state, Some(TaskState::PREPARING | TaskState::STARTING | TaskState::RUNNING))
-            {
-                jobs.insert(task.id.unwrap_or_default(), spec.name.clone().unwrap_or_default());
-            }
-        }
-        Ok(jobs)
     }
 
     /// Fails if a node would be locked after a restart, with no other manager to unlock it.

@@ -10,8 +10,10 @@ use shoal_api::storage::{BlockedService, DrainStatus, PlannedMove};
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 
+use super::jobs::{Jobs, UNREPORTED};
 use super::{Availability, NodeUpdateArgs, store};
 use crate::commands::input::{ask, is_interactive};
+use crate::commands::machines::health::PATIENCE;
 use crate::commands::output::Output;
 use crate::commands::volume::relocate::{Relocation, describe};
 
@@ -30,7 +32,7 @@ pub struct DrainArgs {
     /// Node to move the volumes to [default: a suitable node with few tasks].
     #[arg(long, value_name = "NODE", requires = "move_volumes")]
     to: Option<String>,
-    /// Do not prompt, and drain the node even if services that cannot move stop until it is active again.
+    /// Do not prompt, and drain the node even if jobs are running, or if services that cannot move stop.
     #[arg(short, long)]
     force: bool,
     /// Fail if the tasks have not moved after this long. The time for copying volumes is not counted.
@@ -45,8 +47,14 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     for blocked in waiting(&status.blocked) {
         output.note(&format!("While {} is drained, {}", status.node, blocked.describe()));
     }
+    for job in status.jobs.iter().flatten() {
+        output.note(&format!("Job {} is running on {}", job.service, status.node));
+    }
     for warning in &status.left_behind {
         output.warning(warning);
+    }
+    if status.jobs.is_none() {
+        output.warning(UNREPORTED);
     }
 
     if let Some(risk) = majority_risk(&status)
@@ -61,6 +69,14 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     }
 
     let accepted = clear_way(args, &status, &[], client, output).await?;
+    if !status.drained {
+        // Jobs are checked last, because a scheduled job can start while a volume is being copied.
+        let patience = if args.force { Duration::ZERO } else { args.timeout.min(PATIENCE) };
+        let mut jobs = Jobs::new("Drain", args.force);
+        let cleared = jobs.clear(&args.node, Instant::now() + patience, client, output).await;
+        cleared.with_context(|| format!("{} was not drained, and is not safe to reboot", status.node))?;
+    }
+
     let earlier = availability(args, client).await?;
     if !status.drained {
         set_availability(args, Availability::Drain, client).await?;

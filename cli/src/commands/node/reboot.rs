@@ -11,6 +11,7 @@ use shoal_api::units::parse_duration;
 use shoal_client::Client;
 use tokio::time::sleep;
 
+use super::jobs::{Jobs, UNREPORTED};
 use crate::commands::input::ask;
 use crate::commands::machines::discovery::{self, Machine};
 use crate::commands::machines::health::{self, Cluster, PATIENCE, POLL_INTERVAL, Services};
@@ -52,8 +53,7 @@ struct Reboots<'a> {
     may_stop: BTreeSet<String>,
     /// The services that lack tasks, and that the user does not want to wait for.
     may_be_incomplete: BTreeSet<String>,
-    /// The IDs of the job tasks that the user does not want to wait for. The answer does not apply to a later run.
-    may_interrupt: BTreeSet<String>,
+    jobs: Jobs,
 }
 
 pub(super) async fn run(
@@ -69,7 +69,7 @@ pub(super) async fn run(
         output,
         may_stop: BTreeSet::new(),
         may_be_incomplete: BTreeSet::new(),
-        may_interrupt: BTreeSet::new(),
+        jobs: Jobs::new("Reboot", args.force),
     };
     let machines = reboots.select().await?;
 
@@ -129,14 +129,18 @@ impl Reboots<'_> {
             let services = self.complete_services().await?;
             self.cluster.check_unlockable(&machine.id).await?;
 
-            let mut stopping = stopping(&self.cluster.client.drain_status(&machine.id).await?, &services);
+            let drain = self.cluster.client.drain_status(&machine.id).await?;
+            ensure!(drain.jobs.is_some() || self.args.force, "{UNREPORTED}");
+
+            let mut stopping = stopping(&drain, &services);
             stopping.retain(|service, _| !self.may_stop.contains(service));
             if stopping.is_empty() {
                 // Jobs are checked last, because a scheduled job can start at any time.
-                if self.unapproved_jobs(machine).await?.is_empty() {
+                if self.jobs.unaccepted(&drain).is_empty() {
                     return Ok(services);
                 }
-                self.approve_jobs(machine, *jobs_deadline.get_or_insert(Instant::now() + patience)).await?;
+                let deadline = *jobs_deadline.get_or_insert(Instant::now() + patience);
+                self.jobs.clear(&machine.id, deadline, &self.cluster.client, self.output).await?;
                 continue;
             }
 
@@ -152,42 +156,6 @@ impl Reboots<'_> {
             // The answer may have taken long, so the loop checks everything again.
             self.may_stop.extend(names);
         }
-    }
-
-    /// Waits for the jobs on a machine to finish. After the deadline, gets the user's consent to interrupt them.
-    async fn approve_jobs(&mut self, machine: &Machine, deadline: Instant) -> anyhow::Result<()> {
-        let name = &machine.name;
-        loop {
-            let jobs = self.unapproved_jobs(machine).await?;
-            if jobs.is_empty() {
-                self.output.clear_progress();
-                return Ok(());
-            }
-
-            let names: BTreeSet<&str> = jobs.values().map(String::as_str).collect();
-            let listed = Vec::from_iter(names).join(", ");
-            if Instant::now() < deadline {
-                self.output.progress(&format!("waiting: {name} is running jobs: {listed}"));
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-
-            self.output.warning(format!(
-                "{name} is running jobs: {listed}. A reboot interrupts them, and they start again from the beginning"
-            ));
-            ensure!(
-                self.args.force || ask(&format!("Reboot {name} anyway, and interrupt {listed}?"))?,
-                "{listed} would be interrupted. Try again later, or use --force to accept that"
-            );
-            self.may_interrupt.extend(jobs.into_keys());
-            return Ok(());
-        }
-    }
-
-    async fn unapproved_jobs(&self, machine: &Machine) -> anyhow::Result<BTreeMap<String, String>> {
-        let mut jobs = self.cluster.running_jobs(&machine.id).await?;
-        jobs.retain(|task, _| !self.may_interrupt.contains(task));
-        Ok(jobs)
     }
 
     /// Waits until all services have their tasks. They may still be recovering from a run that was interrupted.
@@ -256,13 +224,6 @@ fn stopping(drain: &DrainStatus, services: &Services) -> BTreeMap<String, String
 
     for service in &drain.needed_by {
         stopping.insert(service.clone(), "the other nodes have no majority without this node".to_owned());
-    }
-
-    // The forecast leaves out global services. Only their slots have the plain name of the service.
-    for slot in &drain.running {
-        if services.running(slot) == 1 {
-            stopping.insert(slot.clone(), "it is a global service that runs only on this node".to_owned());
-        }
     }
     stopping
 }

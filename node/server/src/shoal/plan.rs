@@ -8,8 +8,8 @@ use data_encoding::HEXLOWER;
 use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved};
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::limits::{LABEL_BYTES_MAX, LABELS_MAX};
-use shoal_cluster::plan::forecast::{Change, Forecast, Move};
-use shoal_cluster::plan::placement::{Assignments, Inputs, Why};
+use shoal_cluster::plan::forecast::{Change, Move};
+use shoal_cluster::plan::placement::{Assignments, Why};
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_operations::backups::summary as backups;
@@ -17,6 +17,7 @@ use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::names::service_name;
 use shoal_operations::describe::ties::{Data, Tie};
 use shoal_operations::describe::{pending, waits};
+use shoal_operations::forecast::Prediction;
 use shoal_sys::readers;
 
 use crate::http::error::{ApiError, abbreviate};
@@ -34,8 +35,10 @@ const ASSIGNED_MAX: usize = 100_000;
 pub(crate) async fn plan(State(cluster): State<ClusterAccess>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
     let views = cluster.views();
     let texts = params.text("change").unwrap_or_default().split(',').filter(|text| !text.is_empty());
-    let changes: Vec<Change> =
-        texts.take(CHANGES_MAX).map(|text| change(&views, cluster.about.id, text)).collect::<Result<_, _>>()?;
+    if texts.clone().count() > CHANGES_MAX {
+        return Err(ApiError::BadRequest(format!("a forecast can have at most {CHANGES_MAX} changes")));
+    }
+    let changes: Vec<Change> = texts.map(|text| change(&views, cluster.about.id, text)).collect::<Result<_, _>>()?;
     check_joins(&changes)?;
 
     // This takes about a second for the largest clusters.
@@ -104,12 +107,10 @@ fn check_joins(changes: &[Change]) -> Result<(), ApiError> {
 }
 
 fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
-    let forecast = Forecast::of(Inputs::clone(&views.inputs), changes);
+    let prediction = Prediction::of(views, changes);
+    let impacts = prediction.impacts(now_ms());
+    let Prediction { forecast, stopped, planned, before, after, .. } = prediction;
     let placed = forecast.after.assignments();
-    let stopped = views.stopped_by_failures(&placed, changes);
-    let planned: Assignments = placed.iter().filter(|(slot, _)| !stopped.contains(slot)).collect();
-    let before = views.with_lost_tasks(views.with_running_jobs(forecast.before.assignments(), &[]), changes);
-    let after = views.with_running_jobs(planned.clone(), changes);
     let moves = Move::between(&before, &after);
     let there: HashMap<NodeId, &String> =
         forecast.after.inputs().nodes.iter().map(|input| (input.id, &input.hostname)).collect();
@@ -140,6 +141,7 @@ fn answer(views: &Views, changes: &[Change]) -> PlanAnswer {
         nodes: nodes.collect(),
         moved: moves.len() as u64,
         moves: shown.collect(),
+        impacts,
         pending: (forecast.after.pending() + placed.len() - planned.len()).saturating_sub(after.len() - planned.len())
             as u64,
         assignments: assigned(views, &after, named),

@@ -21,13 +21,14 @@ use crate::lookup;
 /// The time that each node spends on measuring its volumes.
 const MEASURE_MS: u64 = 3_000;
 
-/// `GET /shoal/volumes?filters=…&volume=NAME`. With `volume`, only that volume is listed, and it is not measured.
+/// `GET /shoal/volumes?filters=…&volume=NAME&unmeasured=1`. With `volume`, only that volume is listed, and it is not
+/// measured.
 pub(crate) async fn list(State(node): State<VolumeAccess>, params: Params) -> Result<Json<ClusterVolumes>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
     let only = params.text("volume").map(parse).transpose()?;
 
-    let measure_ms = if only.is_some() { 0 } else { MEASURE_MS };
+    let measure_ms = if only.is_some() || params.flag("unmeasured") { 0 } else { MEASURE_MS };
     let request = InventoryRequest { names: only.iter().cloned().collect(), measure_ms, ..Default::default() };
     let inventories = inventories::of_all(&node, &request).await;
     let Json(local) = super::list(State(node.clone()), Params::default()).await?;
