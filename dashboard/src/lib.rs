@@ -1,7 +1,7 @@
 //! The web dashboard of shoal. It renders pages on the server and keeps them current with server-sent events.
 //!
-//! The dashboard has no state of its own except for unused links and the history of its charts and problems. It reads
-//! the cluster through a [`Backend`], and makes every change through the node's ordinary API. See
+//! The dashboard has no state of its own except for unused links, its last actions, and the history of its charts and
+//! problems. It reads the cluster through a [`Backend`], and makes every change through the node's ordinary API. See
 //! `docs/internals/operations.md#dashboard`.
 
 mod access;
@@ -36,6 +36,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use crate::access::Invitation;
 use crate::access::Links;
+use crate::actions::Submissions;
 use crate::history::History;
 use crate::snapshot::{Inventory, Snapshot};
 
@@ -87,6 +88,7 @@ pub struct Dashboard {
     links: Links,
     /// Held while a link becomes a login.
     signing_in: Mutex<()>,
+    submissions: Submissions,
     history: History,
     tabs: Arc<Semaphore>,
 }
@@ -99,6 +101,7 @@ impl Dashboard {
             settings,
             links: Links::default(),
             signing_in: Mutex::default(),
+            submissions: Submissions::default(),
             history,
             tabs,
         })

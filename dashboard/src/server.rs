@@ -85,7 +85,7 @@ async fn route(
         ("GET" | "HEAD", _, Some(login)) => show(&dashboard, &login, &address, None).await,
         ("POST", ["logout"], Some(login)) => sign_out(&dashboard, &cluster, &login).await,
         ("POST", ["confirm", ..], Some(login)) => match timeout(FORM_TIMEOUT, to_bytes(body, FORM_BYTES_MAX)).await {
-            Ok(Ok(form)) => show(&dashboard, &login, &address, Some(Address::new("", &form))).await,
+            Ok(Ok(form)) => show(&dashboard, &login, &address, Some(&form)).await,
             _ => (StatusCode::BAD_REQUEST, "the form is too large or did not arrive").into_response(),
         },
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
@@ -124,7 +124,7 @@ async fn sign_out(dashboard: &Dashboard, cluster: &str, login: &Login) -> Respon
 }
 
 /// Renders a page, or carries out an action if its form was submitted.
-async fn show(dashboard: &Dashboard, login: &Login, address: &Address, form: Option<Address>) -> Response {
+async fn show(dashboard: &Dashboard, login: &Login, address: &Address, form: Option<&[u8]>) -> Response {
     let snapshot = match dashboard.backend.snapshot_for(login) {
         Ok(snapshot) => snapshot,
         Err(reason) => return Notice::unavailable(reason).into_response(),
@@ -134,7 +134,7 @@ async fn show(dashboard: &Dashboard, login: &Login, address: &Address, form: Opt
 
     let content = match form {
         None => pages::render(&context).await,
-        Some(form) => match actions::submit(&context, &form).await {
+        Some(form) => match actions::submit(dashboard, &context, form).await {
             actions::Outcome::Redirect(path) => return Redirect::to(&path).into_response(),
             actions::Outcome::Page(content) => content,
         },

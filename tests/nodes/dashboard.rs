@@ -7,6 +7,7 @@ mod browser;
 mod changes;
 mod charts;
 mod demo;
+mod dialogs;
 mod history;
 mod lists;
 mod logs;
@@ -43,6 +44,12 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     access::read_only_login_changes_nothing,
     access::only_administrators_see_keys_and_receivers,
     access::opening_a_link_keeps_the_login,
+    dialogs::forecast_counts_only_tasks_that_work,
+    dialogs::rollback_dialog_shows_the_real_change,
+    dialogs::rollback_of_a_finished_job_warns,
+    dialogs::warning_comes_before_the_change,
+    dialogs::drain_dialog_names_global_services_and_jobs,
+    dialogs::drain_command_asks_before_it_stops_global_services_and_jobs,
     changes::actions_need_confirmation,
     changes::rollout_is_shown_live,
     changes::canary_is_shown_and_promoted,

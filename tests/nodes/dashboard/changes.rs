@@ -3,14 +3,23 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 
 use crate::dashboard::Fixture;
 use crate::dashboard::browser::{Browser, DESKTOP, PHONE};
 use crate::support::until;
 
-fn confirm(browser: &Browser) -> Result<()> {
+/// Submits a dialog twice at once, as a double click does, and then once more with its button. Each submission must
+/// lead to the page of the object.
+pub(super) fn confirm(browser: &Browser) -> Result<()> {
+    let form = "new URLSearchParams(new FormData(document.querySelector('form.dialog')))";
+    let submit = format!("fetch('', {{ method: 'POST', body: {form} }}).then(it => it.redirected || it.text())");
+    browser.has("form.dialog", 1)?;
+    let results = browser.evaluate(&format!("Promise.all([{submit}, {submit}])"))?;
+    ensure!(results == json!([true, true]), "{results}");
+
     browser.click("form.dialog button")?;
-    browser.has("form.dialog", 0)
+    browser.has(".dialog", 0)
 }
 
 pub(crate) fn actions_need_confirmation(fixture: &mut Fixture) -> Result<()> {
@@ -34,13 +43,19 @@ pub(crate) fn actions_need_confirmation(fixture: &mut Fixture) -> Result<()> {
 
     browser.open("/confirm/rollback/app")?;
     office.ok(0, &["service", "update", "--detach", "--env-add", "NEW=1", "app"])?;
-    confirm(browser)?;
-    browser.shows(".note", "has changed since you opened the confirmation")?;
+    browser.click("form.dialog button")?;
+    browser.shows(".note", "app has changed since you opened the confirmation")?;
 
     browser.open("/confirm/rollback/app")?;
     browser.shows(".changes", "Environment: NEW")?;
     confirm(browser)?;
     ensure!(!office.cluster.hosts[0].get("/services/app")?["Spec"].to_string().contains("NEW=1"));
+    let versions = office.cluster.hosts[0].get("/shoal/services/app/history")?;
+    ensure!(versions[0]["Version"] == 5, "an action was repeated: {versions}");
+
+    // Another rollback would undo the first. Which warning says so depends on whether that update had time to work.
+    browser.open("/confirm/rollback/app")?;
+    browser.shows("form.dialog .note", "returns to version 4")?;
     office.shows(1, "service history app", "via dashboard")?;
     office.shows(1, "audit --format {{.User}}:{{.Action}}:{{.Target}}", "via dashboard:service rollback:app")?;
     office.ok(0, &["service", "rm", "app"])?;
@@ -58,6 +73,8 @@ pub(crate) fn canary_is_shown_and_promoted(fixture: &mut Fixture) -> Result<()> 
     let (browser, office) = fixture.with_services()?;
     office.create_service("--name trial --replicas 3 --canary 1 --update-monitor 100ms", None)?;
     office.cluster.settle("trial", 3)?;
+    browser.open("/confirm/restart/trial")?;
+    browser.shows("form.dialog", "A canary of 1 task starts first")?;
     browser.open("/services/trial")?;
 
     office.ok(1, &["service", "update", "--detach", "--force", "trial"])?;
