@@ -1,5 +1,11 @@
 //! Formats numbers for people.
 
+use std::time::Duration;
+
+use shoal_api::units::duration;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
 /// Formats a size with a binary unit, such as `1.5 GiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
@@ -32,6 +38,15 @@ pub(crate) fn milliseconds(ms: f64) -> String {
         _ if ms % 3_600_000.0 == 0.0 => format!("{} h", ms / 3_600_000.0),
         _ if ms % 60_000.0 == 0.0 => format!("{} min", ms / 60_000.0),
         _ => format!("{} s", number(ms / 1_000.0, 2)),
+    }
+}
+
+/// Formats an approximate length of time, such as `12 minutes` or `89 days`.
+pub(crate) fn span(ms: u64) -> String {
+    // Docker's weeks and months are hard to compare: 59 days are "8 weeks", and 89 days are "2 months".
+    match ms / DAY_MS {
+        days @ 2..730 => format!("{days} days"),
+        _ => duration(Duration::from_millis(ms)).to_lowercase(),
     }
 }
 
@@ -68,5 +83,13 @@ mod tests {
         );
         assert_eq!([0, 250_000_000, 10_000_000_000].map(cpus), ["0", "0.25", "10"]);
         assert_eq!([0.0, 0.025, 1.0].map(percent), ["0%", "2.5%", "100%"]);
+    }
+
+    #[test]
+    fn long_spans_are_counted_in_days() {
+        assert_eq!(
+            [1, 2, 59, 89, 3_650].map(|days| span(days * DAY_MS)),
+            ["24 hours", "2 days", "59 days", "89 days", "10 years"]
+        );
     }
 }

@@ -157,8 +157,8 @@ pub struct Volume {
     /// The position in [`Snapshot::nodes`], or `None` if the node was removed.
     pub node: Option<usize>,
     pub services: Vec<String>,
-    /// The age of the last complete backup, such as `3 hours ago`.
-    pub backed_up: Option<String>,
+    /// The start of the last complete backup.
+    pub backed_up_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

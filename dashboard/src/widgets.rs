@@ -14,12 +14,9 @@ mod squares;
 mod status;
 mod tables;
 
-use std::time::Duration;
-
 use askama::Template;
 use askama::filters::HtmlSafe;
 use shoal_api::timestamp::{now_ms, parse_rfc3339, rfc3339};
-use shoal_api::units::duration;
 
 pub(crate) use self::canary::Canary;
 pub(crate) use self::charts::Charts;
@@ -33,13 +30,14 @@ pub(crate) use self::problems::Problems;
 pub(crate) use self::squares::{Square, Squares};
 pub(crate) use self::status::{Badge, page_of, tone_of};
 pub(crate) use self::tables::{ServiceTable, TaskTable};
+use crate::format;
 
 /// The maximum length of an error or an explanation.
 pub(crate) const DETAIL_BYTES_MAX: usize = 1_000;
 
-/// A time, relative to now.
+/// A time, both relative to now and exactly. The browser converts the exact time to its own time zone.
 #[derive(Template)]
-#[template(source = r#"<time datetime="{{ exact }}" title="{{ exact }}">{{ text }}</time>"#, ext = "html")]
+#[template(path = "widgets/time.html")]
 pub(crate) struct Time {
     exact: String,
     text: String,
@@ -48,7 +46,7 @@ pub(crate) struct Time {
 impl Time {
     pub(crate) fn at(ms: u64) -> Self {
         let now_ms = now_ms();
-        let span = duration(Duration::from_millis(now_ms.abs_diff(ms))).to_lowercase();
+        let span = format::span(now_ms.abs_diff(ms));
         let text = match now_ms.abs_diff(ms) {
             ..5_000 => "just now".to_owned(),
             _ if ms > now_ms => format!("in {span}"),

@@ -59,7 +59,7 @@ fn worker_backs_up_its_volume(site: &mut Site) -> Result<()> {
     site.shows(LIST, "data node2 ok")?;
     site.shows("shoal plan --fail node2", "the last backup of volume data was")?;
     site.dashboard_shows("volumes", "Up to date")?;
-    site.dashboard_shows("what-if?fail=node2", " ago</td>")?;
+    site.dashboard_shows("what-if?fail=node2", " ago <time")?;
     site.fails(WORKER, "shoal backup snapshots data", "not a swarm manager")?;
     site.fails(MANAGER, "shoal backup restore data", "--force")
 }

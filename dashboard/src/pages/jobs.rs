@@ -27,8 +27,6 @@ struct Row<'a> {
 pub(super) struct ShownSchedule<'a> {
     pub(super) expression: &'a str,
     pub(super) next: Option<Time>,
-    /// The next run in the schedule's time zone.
-    pub(super) next_local: &'a str,
     /// One square for each recent run, oldest first.
     pub(super) squares: Squares,
     pub(super) runs: Vec<ShownRun>,
@@ -45,13 +43,12 @@ impl<'a> ShownSchedule<'a> {
     pub(super) fn new(status: &'a ScheduleStatus) -> Self {
         let squares = status.runs.iter().rev().map(|run| {
             let Badge { tone, text } = Badge::of_run(run.state);
-            Square { class: tone, title: format!("{}: {text}", run.started_at) }
+            Square { class: tone, title: text.to_owned() }
         });
 
         Self {
             expression: &status.expression,
             next: status.next_run.as_deref().map(Time::parse),
-            next_local: status.next_run_local.as_deref().unwrap_or_default(),
             squares: Squares::new(squares.collect(), status.runs.len(), "", "The recent runs".to_owned()),
             runs: status.runs.iter().map(show_run).collect(),
         }

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use askama::Template;
 use shoal_api::backups::{BackupState, ShownSchedule};
 use shoal_api::storage::ClusterVolume;
-use shoal_api::timestamp::rfc3339;
 use shoal_api::volumes::HOME_DRIVER;
 
 use super::{Content, Context};
 use crate::address::matches;
 use crate::format::{bytes, counted};
-use crate::widgets::{Badge, Empty, Pager, Search};
+use crate::widgets::{Badge, Empty, Pager, Prose, Search, Time};
 
 #[derive(Template)]
 #[template(path = "volumes.html")]
@@ -35,16 +34,16 @@ struct Row<'a> {
     services: &'a [String],
     /// The number of standalone containers in words, unless it is 0 or unknown.
     containers: Option<String>,
-    backed_up: Option<&'a str>,
+    backed_up: Option<Time>,
 }
 
 struct BackupRow<'a> {
     schedule: &'a ShownSchedule,
     badge: Badge,
-    succeeded: Option<String>,
-    verified: Option<String>,
+    succeeded: Option<Time>,
+    verified: Option<Time>,
     size: String,
-    error: Option<String>,
+    error: Option<Prose>,
 }
 
 pub(super) fn render(context: &Context<'_>) -> Content {
@@ -73,7 +72,7 @@ pub(super) fn render(context: &Context<'_>) -> Content {
             size: reading.and_then(|reading| reading.bytes).map_or_default(bytes),
             services: &volume.services,
             containers: containers.and_then(describe_containers),
-            backed_up: volume.backed_up.as_deref(),
+            backed_up: volume.backed_up_ms.map(Time::at),
         }
     });
     let others = measured.iter().filter(|volume| !volume.assigned).map(|volume| Row {
@@ -138,10 +137,10 @@ fn backup_row(schedule: &ShownSchedule) -> BackupRow<'_> {
             BackupState::Overdue => Badge::new("warn", "Overdue"),
             BackupState::Failed => Badge::new("bad", "Failed"),
         },
-        succeeded: success.map(|success| rfc3339(success.started_ms)),
+        succeeded: success.map(|success| Time::at(success.started_ms)),
         size: success.map_or_default(|success| bytes(success.bytes)),
-        verified: schedule.verified_ms.map(rfc3339),
-        error: schedule.trouble(),
+        verified: schedule.verified_ms.map(Time::at),
+        error: schedule.trouble().map(Prose),
     }
 }
 

@@ -97,7 +97,7 @@ mod tests {
         };
         let html = Problems { items: vec![Card::new(&problem, Some(0))], more: 0 }.to_string();
 
-        for part in ["Run <code>&#60;b&#62;</code> &#60;i&#62;", "Began <time", "/logs?of=web", "/requests?of=web"] {
+        for part in ["Run <code>&#60;b&#62;</code> &#60;i&#62;", "Began <span", "/logs?of=web", "/requests?of=web"] {
             assert!(html.contains(part), "no {part} in {html}");
         }
         assert!(!html.contains("data-copy"));

@@ -233,8 +233,7 @@ fn volumes(views: &Views, index: &NodeIndex) -> Vec<shown::Volume> {
         host_path: views.homes.get(name).map(|(_, home)| home.path.clone()),
         node: index.get(node).copied(),
         services: services.remove(name.as_str()).into_iter().flatten().collect(),
-        backed_up: backups::last_of_volume(views, name, now_ms())
-            .map(|(started_ms, _)| backups::ago(started_ms, now_ms())),
+        backed_up_ms: backups::last_of_volume(views, name, now_ms()).map(|(started_ms, _)| started_ms),
     };
     let homes = views.homes.iter().filter(|(_, (_, home))| home.kind != HomeKind::Shared);
     views.volumes.iter().chain(homes.map(|(name, (node, _))| (name, node))).map(show).collect()
