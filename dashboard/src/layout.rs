@@ -47,6 +47,18 @@ const GROUPS: [(&str, &[Entry]); 5] = [
     ),
 ];
 
+/// Returns the route of the API without which a section has nothing to show.
+fn route_of(section_path: &str) -> Option<&'static str> {
+    match section_path {
+        "/access" => Some("/shoal/access"),
+        "/alerts" => Some("/shoal/alerts"),
+        "/certificates" => Some("/shoal/certificates"),
+        "/conflicts" => Some("/shoal/conflicts"),
+        "/events" => Some("/events"),
+        _ => None,
+    }
+}
+
 #[derive(Template)]
 #[template(path = "document.html")]
 struct Document<'a> {
@@ -91,6 +103,8 @@ pub(crate) fn is_in_section(address: &Address) -> bool {
 /// Renders the navigation and the content.
 pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
     let snapshot = context.snapshot;
+    let is_allowed =
+        |entry: &&Entry| route_of(entry.1).is_none_or(|route| context.backend.may_get(context.login, route));
     let section = |&(name, path, key): &Entry| {
         let count = match name {
             "Overview" => snapshot.problems.len(),
@@ -101,7 +115,7 @@ pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
     };
 
     let frame = Frame {
-        groups: GROUPS.map(|(title, entries)| (title, entries.iter().map(section).collect())),
+        groups: GROUPS.map(|(title, entries)| (title, entries.iter().filter(is_allowed).map(section).collect())),
         served_by: &snapshot.served_by,
         user: &context.login.user,
         is_read_only: context.login.is_read_only,

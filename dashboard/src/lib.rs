@@ -68,6 +68,9 @@ pub trait Backend: Send + Sync {
     /// Returns `true` if a login may change the services of a stack, or with `None`, objects outside any stack.
     fn may_change(&self, login: &Login, stack: Option<&str>) -> bool;
 
+    /// Returns `true` if the role of a login may send a `GET` request for this path to the API.
+    fn may_get(&self, login: &Login, path: &str) -> bool;
+
     fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>>;
 
     fn remove_login(&self, login: &Login) -> BoxFuture<'static, Result<(), String>>;

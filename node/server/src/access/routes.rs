@@ -239,7 +239,7 @@ pub(crate) fn all() -> impl Iterator<Item = (&'static str, &'static str, AccessR
 }
 
 /// Returns the lowest role that may send a request. Only administrators may use a route that is not listed.
-pub(super) fn needed_role(method: &Method, path: &str) -> AccessRole {
+pub(crate) fn needed_role(method: &Method, path: &str) -> AccessRole {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
 
     // Like the router, choose the path first, and prefer a fixed segment to a placeholder. Braces sort after letters.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::http::Method;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -17,6 +18,7 @@ use shoal_operations::access::{Permissions, valid_grant};
 use shoal_operations::monitoring::MonitoringAccess;
 
 use super::{inventory, snapshot};
+use crate::access::routes::needed_role;
 use crate::access::via_dashboard;
 use crate::http::credential::Credential;
 use crate::http::current::CurrentNode;
@@ -105,6 +107,10 @@ impl Backend for NodeBackend {
 
     fn may_change(&self, login: &Login, stack: Option<&str>) -> bool {
         !login.is_read_only && self.permissions(login).is_some_and(|permissions| permissions.manages(stack))
+    }
+
+    fn may_get(&self, login: &Login, path: &str) -> bool {
+        self.permissions(login).is_some_and(|permissions| permissions.role() >= needed_role(&Method::GET, path))
     }
 
     fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>> {
