@@ -27,7 +27,7 @@ struct Write {
     badge: Badge,
     description: String,
     time: Time,
-    /// The differences from the write that applies.
+    /// The overridden values, each with the value that applies instead.
     changes: Option<Changes>,
 }
 
@@ -43,8 +43,9 @@ pub(super) async fn render(context: &Context<'_>) -> Result<Content, ClientError
 }
 
 fn show(conflict: Conflict, networks: &[Network]) -> ShownConflict {
-    let applied =
-        conflict.versions.first().and_then(|write| write.spec.as_ref()).map(|spec| Fields::of(Some(spec), networks));
+    // None of the revoked writes applies.
+    let winner = if conflict.set_aside { None } else { conflict.versions.first() };
+    let applied = winner.and_then(|write| write.spec.as_ref()).map(|spec| Fields::of(Some(spec), networks));
 
     let writes = conflict.versions.iter().enumerate().map(|(index, write)| {
         let author = write.author_name.as_ref().unwrap_or(&write.author);
@@ -61,8 +62,32 @@ fn show(conflict: Conflict, networks: &[Network]) -> ShownConflict {
                 None => format!("Written on {author}"),
             },
             time: Time::at(write.written_ms),
-            changes: differing.map(|(spec, applied)| Fields::of(Some(spec), networks).changes_since(applied)),
+            changes: differing.map(|(spec, applied)| applied.changes_since(&Fields::of(Some(spec), networks))),
         }
     });
     ShownConflict { writes: writes.collect(), kind: conflict.kind, name: conflict.name }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn changes(set_aside: bool) -> String {
+        let versions = [5, 3].map(|replicas| {
+            let spec = json!({ "Mode": { "Replicated": { "Replicas": replicas } } });
+            json!({ "author": "node1", "written_ms": 0, "removed": false, "spec": spec })
+        });
+        let conflict = json!({ "kind": "service", "name": "web", "versions": versions, "set_aside": set_aside });
+
+        let shown = show(serde_json::from_value(conflict).unwrap(), &[]);
+        shown.writes.iter().flat_map(|write| &write.changes).map(Changes::to_string).collect()
+    }
+
+    #[test]
+    fn only_the_overridden_value_is_struck_out() {
+        assert!(changes(false).contains("<del>3</del> <ins>5</ins>"), "{}", changes(false));
+        assert_eq!(changes(true), "");
+    }
 }
