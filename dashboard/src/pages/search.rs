@@ -5,7 +5,7 @@ use shoal_api::escape::short_line;
 
 use super::{Content, Context};
 use crate::address::{Address, matches};
-use crate::format::{capitalised, counted};
+use crate::format::counted;
 use crate::snapshot::{Inventory, Snapshot};
 use crate::widgets::{Badge, Empty, containers, page_of};
 
@@ -109,16 +109,24 @@ fn nodes(snapshot: &Snapshot, term: &str) -> Vec<Hit> {
     hits
 }
 
-/// An ended task is found only by its ID or its error.
+/// An ended task is found only by its ID or its error, because its name and its address pass to other tasks.
 fn tasks(snapshot: &Snapshot, term: &str) -> Vec<Hit> {
     let mut hits = Vec::new();
     for (service, task) in snapshot.tasks() {
         let Some(id) = task.id else { continue };
         let name = snapshot.task_name(service, task);
-        if !task.state.is_history() && matches(term, [&*name]) || matches(term, [&*task.detail]) || is_id(term, id) {
+        let address = task.address.map_or_default(|address| address.to_string());
+        let is_current_match = !task.state.is_history() && (matches(term, [&*name]) || address == term);
+        if is_current_match || matches(term, [&*task.detail]) || is_id(term, id) {
             let node = task.node.map_or("a removed node", |node| &snapshot.nodes[node].name);
-            let detail = if task.detail.is_empty() { node.to_owned() } else { format!("{node} · {}", task.detail) };
-            hits.push(Hit::new(&name, format!("/tasks/{id}"), &detail, Some(Badge::of_task(service, task))));
+            let mut details = vec![node, &address, &task.detail];
+            details.retain(|detail| !detail.is_empty());
+            hits.push(Hit::new(
+                &name,
+                format!("/tasks/{id}"),
+                &details.join(" · "),
+                Some(Badge::of_task(service, task)),
+            ));
         }
     }
     hits
@@ -133,7 +141,7 @@ fn named_objects(snapshot: &Snapshot, inventory: &Inventory, term: &str) -> [(&'
     let images = inventory.images.iter().map(|one| Hit::in_list("images", &one.name, &used_by(&one.services)));
     let volumes = snapshot.volumes.iter().map(|one| Hit::in_list("volumes", &one.name, &used_by(&one.services)));
     let networks = snapshot.networks.iter().map(|one| Hit::in_list("networks", &one.name, &used_by(&one.services)));
-    let data = inventory.data.iter().map(|one| Hit::in_list("secrets", &one.name, &capitalised(one.kind.word())));
+    let data = inventory.data.iter().map(|one| Hit::in_list("secrets", &one.name, one.kind.word()));
 
     let mut groups = [
         ("Certificates", hosts),
