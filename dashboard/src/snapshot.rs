@@ -192,6 +192,8 @@ pub struct Data {
     pub name: String,
     pub updated_ms: u64,
     pub services: Vec<String>,
+    /// Whether the HTTPS proxy uses the secret as a certificate, or to order certificates.
+    pub is_for_https: bool,
 }
 
 impl Snapshot {

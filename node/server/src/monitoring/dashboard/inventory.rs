@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use shoal_cluster::intent::model::object::DataKind;
+use shoal_cluster::intent::model::certificates::is_certificate;
+use shoal_cluster::intent::model::certificates::zones::ZoneMethod;
+use shoal_cluster::intent::model::object::{self, DataKind};
 use shoal_cluster::{ObjectId, Views};
 use shoal_dashboard::snapshot::{Data, Image, Inventory};
 use shoal_operations::describe::names::node_name;
@@ -44,9 +46,23 @@ fn data(views: &Views) -> Vec<Data> {
         for object in views.data(kind).values() {
             let mut services = users.remove(&object.id).unwrap_or_default();
             services.dedup();
-            all.push(Data { kind, name: object.name.to_string(), updated_ms: object.updated_ms, services });
+            all.push(Data {
+                kind,
+                name: object.name.to_string(),
+                updated_ms: object.updated_ms,
+                services,
+                is_for_https: kind == DataKind::Secret && is_for_https(views, object),
+            });
         }
     }
     all.sort_by(|one, other| one.name.cmp(&other.name));
     all
+}
+
+/// Returns `true` if a secret is a certificate, or has the credentials with which the cluster orders certificates.
+fn is_for_https(views: &Views, secret: &object::Data) -> bool {
+    let mut zones = views.certificates.zones.iter();
+    is_certificate(secret)
+        || zones.any(|zone| matches!(&zone.method, ZoneMethod::Dns(provider) if provider.secret == secret.name))
+        || views.certificates.acme().external_account.is_some_and(|account| account.secret == secret.name)
 }
