@@ -30,9 +30,8 @@ struct Card {
     cause: Prose,
     /// One line for each of the first effects.
     effects: Vec<Prose>,
-    advice: Option<Prose>,
-    /// `None` if the dashboard has a page that shows the same.
-    command: Option<Command>,
+    advice: Prose,
+    command: Command,
     /// The name and the address of each page that shows details.
     pages: Vec<(&'static str, String)>,
 }
@@ -55,15 +54,11 @@ impl Problems {
 impl Card {
     fn new(problem: &Problem, began_ms: Option<u64>) -> Self {
         let subject = &problem.subject;
-        let is_route = problem.kind == ProblemKind::RouteFailing;
-        let reads_logs =
-            problem.kind.subject_kind() == SubjectKind::Service && problem.command.starts_with("shoal service logs ");
-
         let mut pages = Vec::new();
-        if is_route {
+        if problem.kind == ProblemKind::RouteFailing {
             pages.push(("Failed requests", format!("/requests?of={subject}&errors=on")));
         }
-        if reads_logs {
+        if problem.kind.subject_kind() == SubjectKind::Service {
             pages.push(("Logs", format!("/logs?of={subject}")));
         }
 
@@ -77,8 +72,8 @@ impl Card {
             began: began_ms.map(Time::at),
             cause: prose(&problem.cause),
             effects: effects.map(|effect| prose(&format!("{}: {}", effect.summary, effect.cause))).collect(),
-            advice: (!is_route).then(|| prose(&problem.advice)),
-            command: (!reads_logs).then(|| Command(problem.command.clone())),
+            advice: prose(&problem.advice),
+            command: Command(problem.command.clone()),
             pages,
         }
     }
@@ -87,19 +82,26 @@ impl Card {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::problem;
+
+    fn render(problem: &Problem) -> String {
+        Problems { items: vec![Card::new(problem, Some(0))], more: 0 }.to_string()
+    }
 
     #[test]
     fn card_has_an_age_code_and_links() {
-        let problem = Problem {
-            cause: "Run `<b>` <i>".to_owned(),
-            command: "shoal service logs --tail 50 web".to_owned(),
-            ..crate::testing::problem(ProblemKind::RouteFailing, "web")
-        };
-        let html = Problems { items: vec![Card::new(&problem, Some(0))], more: 0 }.to_string();
+        let html = render(&Problem { cause: "Run `<b>` <i>".to_owned(), ..problem(ProblemKind::RouteFailing, "web") });
 
         for part in ["Run <code>&#60;b&#62;</code> &#60;i&#62;", "Began <span", "/logs?of=web", "/requests?of=web"] {
             assert!(html.contains(part), "no {part} in {html}");
         }
-        assert!(!html.contains("data-copy"));
+    }
+
+    #[test]
+    fn problem_of_a_service_links_to_its_logs() {
+        for kind in [ProblemKind::UpdatePaused, ProblemKind::UpdateRolledBack, ProblemKind::OutOfMemory] {
+            assert!(render(&problem(kind, "web")).contains("/logs?of=web"), "{kind:?}");
+        }
+        assert!(!render(&problem(ProblemKind::NodeDown, "node1")).contains("/logs"));
     }
 }
