@@ -6,7 +6,7 @@ use shoal_client::ClientError;
 
 use super::{Content, Context};
 use crate::address::matches;
-use crate::widgets::{Badge, Empty, Pager, Search, Time};
+use crate::widgets::{Badge, Empty, Pager, Prose, Search, Time};
 
 #[derive(Template)]
 #[template(path = "certificates.html")]
@@ -21,6 +21,8 @@ struct Row {
     badge: Badge,
     expires: Option<Time>,
     next_attempt: Option<Time>,
+    diagnosis: Option<Prose>,
+    error: Option<Prose>,
     shown: ShownCertificate,
 }
 
@@ -55,5 +57,7 @@ fn row(shown: ShownCertificate) -> Row {
         CertificateState::Missing => Badge::new("bad", "Missing"),
     };
     let next_attempt = shown.next_attempt_ms.filter(|_| shown.error.is_some()).map(Time::at);
-    Row { badge, expires: shown.until_ms.map(Time::at), next_attempt, shown }
+    let diagnosis = shown.diagnosis.clone().map(Prose);
+    let error = shown.error.clone().map(Prose);
+    Row { badge, expires: shown.until_ms.map(Time::at), next_attempt, diagnosis, error, shown }
 }

@@ -10,11 +10,13 @@ use super::jobs::ShownSchedule;
 use super::{Content, Context};
 use crate::actions;
 use crate::address::matches;
-use crate::format::{capitalised, counted};
+use crate::format::counted;
 use crate::history::Subject;
 use crate::snapshot::Service;
 use crate::specs::{Changes, Fields, Group};
-use crate::widgets::{Badge, Canary, Charts, Empty, Pager, Problems, Search, ServiceTable, Squares, TaskTable, Time};
+use crate::widgets::{
+    Badge, Canary, Charts, Empty, Pager, Problems, Prose, Search, ServiceTable, Squares, TaskTable, Time,
+};
 
 const STACK_NAME_BYTES_MAX: usize = 200;
 
@@ -43,8 +45,9 @@ struct Detail<'a> {
     actions: Vec<(&'static str, &'static str)>,
     problems: Problems,
     probe: Option<&'a FailedProbe>,
-    /// The state of the rollout, or the number of running tasks.
+    /// The number of running tasks.
     progress: String,
+    rollout: Option<Prose>,
     /// The percentage of updated tasks during a rollout.
     rollout_percent: Option<u64>,
     canary: Option<Canary<'a>>,
@@ -117,10 +120,10 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
     let specs: Vec<Fields> =
         history.iter().map(|version| Fields::of(version.spec.as_ref(), &snapshot.networks)).collect();
 
-    let progress = match service.active_rollout() {
-        Some(rollout) => capitalised(&rollout.message),
-        None if service.is_job => format!("{} running, {} completed", service.running, service.completed),
-        None => format!("{} of {} running", service.running, counted(service.wanted as usize, "task")),
+    let progress = if service.is_job {
+        format!("{} running, {} completed", service.running, service.completed)
+    } else {
+        format!("{} of {} running", service.running, counted(service.wanted as usize, "task"))
     };
     let open_rollout = service.active_rollout().filter(|rollout| rollout.verdict.is_open());
 
@@ -138,6 +141,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, C
         ),
         probe: context.measurements.probe.as_ref(),
         progress,
+        rollout: service.active_rollout().map(|rollout| Prose(rollout.message.clone())),
         rollout_percent: open_rollout.map(|rollout| 100 * u64::from(rollout.updated) / u64::from(rollout.total.max(1))),
         canary: context.measurements.canary.as_ref().map(Canary::new),
         squares: Squares::of_service(snapshot, service, Squares::limit_for(1)),
@@ -165,7 +169,7 @@ fn show_version(version: &ServiceVersion, fields: &Fields, previous: Option<&Fie
 
     Version {
         number: version.version,
-        state: capitalised(&version.state.replace('_', " ")),
+        state: version.state.replace('_', " "),
         author: match &version.user {
             Some(user) => format!("{user} on {}", version.author),
             None => format!("on {}", version.author),

@@ -90,7 +90,12 @@ pub(super) fn extend(parent: &str, key: &str) -> String {
         "TTY" => "terminal",
         _ => &split,
     };
-    if parent.is_empty() { format::capitalised(words) } else { format!("{parent} {words}") }
+    if !parent.is_empty() {
+        return format!("{parent} {words}");
+    }
+
+    let mut letters = words.chars();
+    letters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(letters).collect()
 }
 
 fn split_words(key: &str) -> String {

@@ -5,13 +5,13 @@ use askama::filters::HtmlSafe;
 use shoal_api::canary::{CanaryStatus, percent};
 use shoal_cluster::intent::model::canary::Sample;
 
-use crate::format::capitalised;
+use super::Prose;
 
 #[derive(Template)]
 #[template(path = "widgets/canary.html")]
 pub(crate) struct Canary<'a> {
     status: &'a CanaryStatus,
-    message: String,
+    message: Prose,
     limit: Option<String>,
     rows: [Row; 2],
 }
@@ -28,7 +28,7 @@ impl<'a> Canary<'a> {
         let requests = status.requests.unwrap_or_default();
         Self {
             status,
-            message: capitalised(&status.message),
+            message: Prose(status.message.clone()),
             limit: status.max_error_rate_ppm.map(percent),
             rows: [Row::new("New", status.new_tasks, requests.new), Row::new("Old", status.old_tasks, requests.old)],
         }

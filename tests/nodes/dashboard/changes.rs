@@ -102,7 +102,7 @@ pub(crate) fn rollout_is_shown_live(fixture: &mut Fixture) -> Result<()> {
         office.ok(1, &[&update[..], &["1h", "--force", "web"]].concat())?;
         browser.has(".rollout .squares i.old", 4)?;
         browser.has(".rollout .squares i.ok", 2)?;
-        browser.shows(".rollout", "Update in progress")?;
+        browser.shows(".rollout", "update in progress")?;
         browser.screenshot(&format!("{}-rollout", screen.0))?;
 
         office.ok(1, &[&update[..], &["0s", "web"]].concat())?;
