@@ -26,6 +26,8 @@ struct Overview<'a> {
     meters: [Meter; 3],
     charts: Charts<'a>,
     problems: Problems,
+    /// The services whose canary only an operator can promote.
+    canaries: Vec<&'a Service>,
     past: PastTable,
     nodes: Vec<NodeCard<'a>>,
     services: Result<ServiceTable<'a>, Empty>,
@@ -68,6 +70,7 @@ pub(super) async fn render(context: &Context<'_>) -> Content {
         meters: Meter::of_nodes(&up, context.measurements),
         charts,
         problems: Problems::new(context, snapshot.problems.iter()),
+        canaries: snapshot.services.iter().filter(|service| needs_promotion(service)).collect(),
         past: recently_ended(context),
         nodes: nodes.collect(),
         services: if services.is_empty() {
@@ -77,6 +80,10 @@ pub(super) async fn render(context: &Context<'_>) -> Content {
         },
     };
     Content::new("Overview", "Overview", &page)
+}
+
+fn needs_promotion(service: &Service) -> bool {
+    service.rollout.as_ref().is_some_and(|rollout| rollout.needs_promotion)
 }
 
 fn recently_ended(context: &Context<'_>) -> PastTable {
