@@ -53,8 +53,8 @@ pub(crate) struct TaskTable<'a> {
 
 struct TaskRow<'a> {
     name: String,
-    /// The page of the task, or of the service if the slot has no task.
-    link: String,
+    /// The page of the task, or of the service if the slot has no task. `None` if that page is open.
+    link: Option<String>,
     node: Option<&'a str>,
     badge: Badge,
     is_history: bool,
@@ -78,9 +78,10 @@ impl<'a> TaskTable<'a> {
         let row = |(service, task): (&'a Service, &'a Task)| {
             let is_history = task.state.is_history();
             let usage = task.id.filter(|_| !is_history).and_then(|id| context.measurements.tasks.get(&id.to_string()));
+            let link = task.id.map_or_else(|| format!("/services/{}", service.name), |id| format!("/tasks/{id}"));
             TaskRow {
                 name: snapshot.task_name(service, task),
-                link: task.id.map_or_else(|| format!("/services/{}", service.name), |id| format!("/tasks/{id}")),
+                link: (link != context.address.path).then_some(link),
                 node: task.node.map(|node| snapshot.nodes[node].name.as_str()),
                 badge: Badge::of_task(service, task),
                 is_history,
