@@ -4,7 +4,7 @@ use askama::Template;
 use shoal_api::escape::short_line;
 use shoal_api::problems::{Problem, ProblemKind, SubjectKind};
 
-use super::{Command, DETAIL_BYTES_MAX, Prose, Time, page_of, tone_of};
+use super::{Command, DETAIL_BYTES_MAX, Few, Prose, Time, page_of, tone_of};
 use crate::pages::Context;
 
 /// The maximum number of problems, and of the effects of each.
@@ -29,7 +29,7 @@ struct Card {
     began: Option<Time>,
     cause: Prose,
     /// One line for each of the first effects.
-    effects: Vec<Prose>,
+    effects: Few<Prose>,
     advice: Prose,
     command: Command,
     /// The name and the address of each page that shows details.
@@ -63,7 +63,7 @@ impl Card {
         }
 
         let prose = |text: &str| Prose(short_line(text, DETAIL_BYTES_MAX));
-        let effects = problem.effects.iter().take(SHOWN_MAX);
+        let effects = problem.effects.iter().map(|effect| prose(&format!("{}: {}", effect.summary, effect.cause)));
         Self {
             tone: tone_of(problem.kind),
             code: problem.kind.word(),
@@ -71,7 +71,7 @@ impl Card {
             link: page_of(problem).unwrap_or_default(),
             began: began_ms.map(Time::at),
             cause: prose(&problem.cause),
-            effects: effects.map(|effect| prose(&format!("{}: {}", effect.summary, effect.cause))).collect(),
+            effects: Few::new(effects, SHOWN_MAX),
             advice: prose(&problem.advice),
             command: Command(problem.command.clone()),
             pages,
