@@ -6,6 +6,7 @@
 mod branches;
 pub(crate) mod exports;
 mod recovery;
+mod remote;
 mod site;
 mod targets;
 
@@ -35,6 +36,7 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
         harness::trial("backups_keep_every_branch", || run_steps(branches::STEPS)),
         harness::trial("restores_plan_first_and_spare_production", || run_steps(recovery::STEPS)),
         harness::trial("volumes_have_one_history_in_all_targets", || run_steps(targets::STEPS)),
+        harness::trial("dashboard_shows_a_lost_backup_server", remote::dashboard_shows_a_lost_server),
     ]
 }
 
@@ -68,6 +70,7 @@ fn full_repository_sends_an_alert(site: &mut Site) -> Result<()> {
     site.write(WORKER, "second")?;
     site.run("cat /dev/zero > $STORAGE/filler || truncate -s -200K $STORAGE/filler")?;
     site.fails(MANAGER, "shoal backup run data", "no space left")?;
+    site.run("shoal audit --tail 1 --format {{.Result}} 'backup run' | grep -x started")?;
     site.alerts.expect("backup-failed offsite/data", &["firing"])?;
 
     site.run("rm $STORAGE/filler; shoal backup run data")?;

@@ -47,6 +47,7 @@ fn any_node_answers_http_01(cluster: &mut Cluster) -> Result<()> {
     }
     cluster.prints("cert ls", &[SITE, "valid", "Pebble Intermediate CA"])?;
     cluster.prints(&format!("why {SITE}"), &["has a certificate from Pebble", "renewal: in "])?;
+    cluster.lists(SITE, &[">Valid<", "in 89 days", "Pebble Intermediate CA"])?;
 
     // Neither an unknown name nor a service that is created again causes an order.
     ensure!(cluster.ca.served_by(cluster.host(0), "unknown.shoal.test").is_err());
@@ -87,6 +88,8 @@ fn own_certificates_take_precedence(cluster: &mut Cluster) -> Result<()> {
     serves(&name, &first)?;
     serves(SITE, &first)?;
     cluster.prints("cert ls", &["secret wild", "first"])?;
+    cluster.lists(&name, &[">Valid<", "Secret wild"])?;
+    cluster.host(0).dashboard_shows("secrets?q=wild", &[">HTTPS certificates<"])?;
     cluster.fails(&format!("cert renew {name}"), "shoal secret update wild")?;
 
     let second = cluster.ca.create_certificate("second", "DNS:*.shoal.test")?;
@@ -139,6 +142,7 @@ fn explains_missing_certificates(cluster: &mut Cluster) -> Result<()> {
     let problem = cluster.problem(1, "https-certificate-missing", &moved)?;
     ensure!(problem["cause"].to_string().contains("DNS points elsewhere"), "{problem}");
     cluster.prints("cert ls", &["missing", "DNS points elsewhere"])?;
+    cluster.lists(&moved, &[">Missing<", "DNS points elsewhere", "Next attempt: ", "limits the failed"])?;
 
     // The cluster notices the corrected record without a command.
     cluster.ca.point(&moved, &[cluster.address(2)])?;
@@ -195,6 +199,7 @@ fn honours_retry_after(cluster: &mut Cluster) -> Result<()> {
     cluster.prints(&format!("why {SITE}"), &["status 429", "in 2 hours, because the CA has asked for a pause"])?;
     cluster.fails(&format!("cert renew {SITE}"), "the CA has asked for a pause")?;
     cluster.problem(2, "https-certificate-expiring", SITE)?;
+    cluster.lists(SITE, &[">Renewal failing<", "status 429", "in 2 hours", "the CA has asked for a pause"])?;
     ensure!(cluster.served(&ALL, SITE)? == serial);
 
     cluster.ok(&format!("cert config --directory {}", cluster.ca.directory(LONG))).map(drop)

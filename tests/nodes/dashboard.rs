@@ -11,6 +11,8 @@ mod dialogs;
 mod history;
 mod lists;
 mod logs;
+mod proxies;
+mod roles;
 mod status;
 mod views;
 
@@ -30,6 +32,9 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     history::problem_and_its_alerts_survive_a_restart,
     history::entry_has_the_worst_state_and_only_the_time_of_the_failures,
     status::all_readers_agree,
+    roles::output_of_a_health_check_is_hidden,
+    roles::menu_offers_exactly_the_pages_that_open,
+    views::canary_with_a_long_name_asks_for_a_decision,
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,
     logs::filters_and_download_select_the_same_lines,
@@ -37,6 +42,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     lists::requests_are_counted_by_path_and_task,
     lists::audit_is_paged_and_found_by_its_own_text,
     views::search_leads_to_every_kind_of_object,
+    views::times_are_exact_and_local,
     views::phone_shows_problems_first,
     views::forecast_leaves_out_services_that_have_ended,
     views::keyboard_and_theme_work,
@@ -57,6 +63,7 @@ const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     charts::history_survives_a_restart,
     changes::page_reconnects_after_a_restart,
     access::revoking_closes_open_pages,
+    proxies::dashboard_works_behind_nginx,
     access::default_address_is_loopback,
 ];
 

@@ -109,12 +109,8 @@ impl Site {
         Ok(listed.lines().map(str::to_owned).collect())
     }
 
-    pub(super) fn dashboard_shows(&self, page: &str, text: &str) -> Result<()> {
-        let script = format!(
-            "link=$(shoal dashboard --no-open 2> /dev/null)
-            curl --silent --noproxy '*' --cookie '' $link ${{link%/login*}}/ ${{link%/login*}}/{page}"
-        );
-        self.shows(&script, text)
+    pub(super) fn dashboard_shows(&self, page: &str, text: &str) -> Result<String> {
+        self.hosts.hosts[MANAGER].dashboard_shows(page, &[text])
     }
 
     pub(super) fn wait_for_worker(&self) -> Result<()> {

@@ -93,6 +93,11 @@ impl Cluster {
         })
     }
 
+    /// Waits until the dashboard's page of certificates has all of these texts for a name.
+    pub(crate) fn lists(&self, name: &str, expected: &[&str]) -> Result<()> {
+        self.host(0).dashboard_shows(&format!("certificates?q={name}"), expected).map(drop)
+    }
+
     fn create_service(&self, service: &str, name: &str, replicas: u32) -> Result<()> {
         self.ca.point(name, &[self.address(WORKER)])?;
         let label = format!("--label shoal.https={name}:80");

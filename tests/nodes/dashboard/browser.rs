@@ -46,7 +46,11 @@ impl Browser {
         // Chromium's sandbox does not work for root.
         let flags: Vec<&str> =
             FLAGS.split(' ').chain(nix::unistd::geteuid().is_root().then_some("--no-sandbox")).collect();
-        let wanted = json!({ "goog:chromeOptions": { "args": flags }, "goog:loggingPrefs": { "browser": "SEVERE" } });
+        let wanted = json!({
+            "acceptInsecureCerts": true,
+            "goog:chromeOptions": { "args": flags },
+            "goog:loggingPrefs": { "browser": "SEVERE" },
+        });
         let session = browser.call("/session", json!({ "capabilities": { "alwaysMatch": wanted } }))?;
         browser.session = format!("/session/{}", session["sessionId"].as_str().context("expected a session")?);
 
@@ -73,7 +77,11 @@ impl Browser {
     }
 
     pub(crate) fn sign_in(&self, office: &Office) -> Result<()> {
-        let link = office.ok(0, &["dashboard", "--no-open"])?;
+        self.follow_link(&office.ok(0, &["dashboard", "--no-open"])?)
+    }
+
+    /// Opens a sign-in link, and presses its button.
+    pub(crate) fn follow_link(&self, link: &str) -> Result<()> {
         self.call("/url", json!({ "url": link.trim() }))?;
         self.click("[data-welcome] button")?;
         self.has(".sidebar", 1)

@@ -1,6 +1,6 @@
 //! Tests what each view shows.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::dashboard::browser::{Browser, DESKTOP, PHONE};
 use crate::dashboard::{Fixture, MARKUP, PASSWORD};
@@ -88,6 +88,8 @@ pub(crate) fn every_view_fits_and_escapes(fixture: &mut Fixture) -> Result<()> {
             browser.open(path)?;
             browser.shows(selector, text)?;
             browser.screenshot(&format!("{}-{name}", screen.0))?;
+            let words = browser.texts("main")?.concat();
+            ensure!(!words.contains('`'), "{path} shows backticks: {words}");
             check_page(browser).map_err(|error| error.context(format!("{path} on the {}", screen.0)))?;
         }
     }
@@ -118,10 +120,13 @@ pub(crate) fn search_leads_to_every_kind_of_object(fixture: &mut Fixture) -> Res
     let (browser, office) = fixture.with_services()?;
     browser.open(&format!("/tasks/{:.12}", office.ok(0, &["service", "ps", "--quiet", "db"])?))?;
     browser.shows(".facts", "iB")?;
+    let address = browser.texts(".facts div")?.iter().find_map(|fact| Some(fact.strip_prefix("Address ")?.to_owned()));
+    let address = address.context("the task has no address")?;
 
     for (term, link, selector, text) in [
         ("8080", "/services/web", "h1", "web"),
         ("web.3", "/tasks/", "#log", "slot 3"),
+        (&address, "/tasks/", "h1", "db.1"),
         ("NODE2", "/nodes/", ".containers", "lonely"),
         ("lone", "/containers", "td", "lonely"),
         ("tools", "/images", "td", "tools:1"),
@@ -132,6 +137,51 @@ pub(crate) fn search_leads_to_every_kind_of_object(fixture: &mut Fixture) -> Res
         browser.open(&format!("/search?q={term}"))?;
         browser.click(&format!(".results a[href^='{link}']"))?;
         browser.shows(selector, text)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn canary_with_a_long_name_asks_for_a_decision(fixture: &mut Fixture) -> Result<()> {
+    const NAME: &str = "customer-portal_recommendation-engine";
+    let Fixture { browser, office, .. } = fixture;
+    office.create_service(&format!("--name {NAME} --replicas 2 --canary 1 --update-monitor 100ms"), None)?;
+    office.cluster.settle(NAME, 2)?;
+
+    browser.resize(PHONE)?;
+    browser.open("/")?;
+    browser.shows(".services", "Running, not checked")?;
+    let lines = browser.evaluate("document.querySelector('.services td b').getClientRects().length")?;
+    ensure!(lines.as_u64().is_some_and(|lines| lines <= 2), "the name has {lines} lines");
+
+    office.ok(0, &["service", "update", "--detach", "--force", NAME])?;
+    browser.shows(".problem.info", &format!("The canary of service {NAME} waits for a decision"))?;
+    browser.screenshot("phone-decision")?;
+    browser.resize(DESKTOP)?;
+    browser.check_accessibility()?;
+
+    browser.click(".problem.info h2 a")?;
+    browser.shows("h2 code", &format!("shoal service promote {NAME}"))?;
+    browser.shows(".rollout code", &format!("shoal service promote {NAME}"))?;
+    browser.screenshot("desktop-decision")?;
+    office.ok(0, &["service", "rm", NAME]).map(drop)
+}
+
+pub(crate) fn times_are_exact_and_local(fixture: &mut Fixture) -> Result<()> {
+    // Kathmandu is 345 minutes ahead of UTC all year.
+    const WRONG_TIMES: &str = "[...document.querySelectorAll('main time')].filter(time => !time.closest('.ticks'))
+        .map(time => [time.innerText, new Date(Date.parse(time.dateTime) + 345 * 60000).toISOString()])
+        .filter(([shown, local]) => shown !== local.slice(0, 19).replace('T', ' '))";
+    let (browser, _) = fixture.with_services()?;
+    browser.set_time_zone("Asia/Kathmandu")?;
+
+    for path in ["/", "/services/web", "/jobs", "/logs?of=web", "/history", "/events", "/audit", "/secrets"] {
+        browser.open(path)?;
+        browser.shows("main :is(.when, .line) time", ":")?;
+        browser.shows(".session", "Times are in Asia/Kat")?;
+        let wrong = browser.evaluate(WRONG_TIMES)?;
+        ensure!(wrong == serde_json::json!([]), "{path}: {wrong}");
+        let words = browser.texts("main")?.concat();
+        ensure!(!words.contains(" UTC"), "{path}: {words}");
     }
     Ok(())
 }
@@ -214,6 +264,9 @@ pub(crate) fn keyboard_and_theme_work(fixture: &mut Fixture) -> Result<()> {
     // The link to the logs of the stack comes before the link to the service.
     browser.press(&[TAB, TAB, ENTER].concat())?;
     browser.shows("h1", "waiting")?;
+    // A slot without a task has no page of its own.
+    browser.shows(".tasks", "waiting.1")?;
+    browser.has(".tasks a[href='/services/waiting']", 0)?;
 
     browser.open("/confirm/restart/web")?;
     browser.press(ESCAPE)?;

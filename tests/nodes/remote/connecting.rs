@@ -6,6 +6,9 @@ use crate::remote::machines::{Machines, contains};
 use crate::support::require_tool;
 
 const OWN_NAME: &str = "node inspect self --format 'node={{.Description.Hostname}}'";
+/// Defines a client with cookies for the tunnel that was started last.
+const BROWSE: &str = r#"link=$(grep ^http started.log); origin=${link%/login*}
+    browse() { curl -sS --no-buffer --noproxy '*' -b cookies -c cookies -H "Origin: $origin" "$@"; }"#;
 
 pub(crate) fn docker_needs_only_shoal_on_the_host(machines: &mut Machines) -> Result<()> {
     machines.grow(3)?;
@@ -50,9 +53,9 @@ pub(crate) fn hosts_are_reached_or_explained(machines: &mut Machines) -> Result<
     let mut tunnels = Vec::new();
     for host in ["one", "two"] {
         tunnels.push(machines.start(&format!("env BROWSER=true shoal -H ada@{host} dashboard --tunnel"), "Ctrl-C")?);
-        let sign_in = r#"link=$(grep ^http started.log); curl -s --noproxy '*' -b '' "$link" "${link%login*}""#;
-        machines.prints(sign_in, &format!("Served by <b>{host}"))?;
+        machines.prints(&format!("{BROWSE}; rm -f cookies; browse $link $origin/"), &format!("Served by <b>{host}"))?;
     }
+    tunnel_carries_updates_and_actions(machines)?;
 
     for (host, reason) in [
         ("guest@one", "no permission to use /run/shoal/shoal.sock"),
@@ -72,6 +75,21 @@ pub(crate) fn hosts_are_reached_or_explained(machines: &mut Machines) -> Result<
     machines.ok("printf '#!/bin/sh\\necho yes\\n' >confirm; chmod +x confirm")?;
     let prompting = format!("SSH_ASKPASS=$PWD/confirm SSH_ASKPASS_REQUIRE=force shoal -H unconfirmed {OWN_NAME}");
     machines.prints(&prompting, "node=one")
+}
+
+fn tunnel_carries_updates_and_actions(machines: &Machines) -> Result<()> {
+    // The stream ends together with the tunnel.
+    let script = r#"browse $origin/live/services >updates 2>&1 &
+        until grep -qs 'event: page' updates; do sleep 0.1; done
+        shoal -H two service create --detach --no-resolve-image --name tunnelled --replicas 0 127.0.0.1:9/none
+        until grep -q tunnelled updates; do sleep 0.1; done
+
+        dialog=$origin/confirm/restart/tunnelled
+        form=$(browse $dialog | sed -n 's/.*"hidden" name="\(.*\)" value="\(.*\)".*/\1=\2/p' | paste -sd '&')
+        browse --data "$form" --output outcome $dialog
+        shoal -H two service history tunnelled
+        shoal -H two service rm tunnelled"#;
+    machines.prints(&format!("{BROWSE}; {script}"), "via dashboard")
 }
 
 pub(crate) fn contexts_have_the_lowest_priority(machines: &mut Machines) -> Result<()> {

@@ -440,6 +440,21 @@ impl Host {
         Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
+    /// Signs in to the node's dashboard, and waits until a page contains all of these texts. Returns its HTML.
+    pub(crate) fn dashboard_shows(&self, page: &str, texts: &[&str]) -> Result<String> {
+        let link = until("the node creates a link", || self.ok("dashboard --no-open"))?;
+        let (origin, _) = link.split_once("/login").context("expected a sign-in link")?;
+        let jar = self.node.directory.join("cookies").display().to_string();
+        let curl = format!("curl --silent --show-error --noproxy '*' --cookie {jar} --cookie-jar {jar}");
+        self.shell(&format!("{curl} {} {origin}/", link.trim()))?;
+
+        until(&format!("the page /{page} shows {texts:?}"), || {
+            let html = self.shell(&format!("{curl} '{origin}/{page}'"))?;
+            ensure!(texts.iter().all(|text| html.contains(text)), "{html}");
+            Ok(html)
+        })
+    }
+
     /// Sends a GET request to the node's API and returns the response body.
     pub(crate) fn get(&self, path: &str) -> Result<Value> {
         let (status, answer) = self.node.api("GET", path, b"")?;

@@ -96,16 +96,23 @@ impl Office {
         curl(&self.namespace, arguments)
     }
 
-    /// Starts a program in the office. Its output goes to a file that is named after the program.
     pub(crate) fn spawn(&self, program: &str, arguments: &[&str]) -> Result<Background> {
-        let log = File::create(self.cluster.path(&format!("{program}.log")))?;
+        Background::start(&self.cluster, &self.namespace, program, arguments)
+    }
+}
+
+impl Background {
+    /// Starts a program in a network namespace. Its output goes to a file that is named after the program.
+    pub(crate) fn start(hosts: &Hosts, namespace: &str, program: &str, arguments: &[&str]) -> Result<Self> {
+        let name = program.rsplit('/').next().unwrap_or(program);
+        let log = File::create(hosts.path(&format!("{name}.log")))?;
         let mut command = Command::new(program);
-        command.args(arguments).env("TMPDIR", self.cluster.path("")).stdin(Stdio::null());
+        command.args(arguments).env("TMPDIR", hosts.path("")).stdin(Stdio::null());
         command.stdout(log.try_clone()?).stderr(log);
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
 
-        let child = inside(&self.namespace, move || command.spawn())?;
-        Ok(Background(child.with_context(|| format!("cannot start {program}: run scripts/install-test-tools"))?))
+        let child = inside(namespace, move || command.spawn())?;
+        Ok(Self(child.with_context(|| format!("cannot start {program}: run scripts/install-test-tools"))?))
     }
 }
 
