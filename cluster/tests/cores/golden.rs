@@ -383,7 +383,10 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {
-    let restricted = Service { keeps_restrictions: Some(Attachments::KeepInternal), ..service() };
+    let restricted = Service {
+        keeps_restrictions: Some(Attachments::KeepInternal([ObjectName::new("db").unwrap()].into())),
+        ..service()
+    };
     vec![(
         "value keeps restrictions",
         extension::encode(&stored(&restricted)).split_off(wire::encode(&stored(&restricted)).len()),

@@ -149,7 +149,7 @@ impl Service {
     ) -> Option<Rollback> {
         let Kept { version, mut spec, .. } = self.rollback_target(to, outcome, canary)?;
         let attachments = Attachments::of(&spec, &self.spec, networks);
-        let restrictions = spec.keep_restrictions(&self.spec, &[], attachments);
+        let restrictions = spec.keep_restrictions(&self.spec, &[], &attachments);
         Some(Rollback { version, spec, restrictions })
     }
 
@@ -157,13 +157,13 @@ impl Service {
     pub(crate) fn restrictions_beyond_base(&self, networks: &Objects<NetworkSpec>) -> Option<Attachments> {
         let base = &self.base()?.spec;
         let attachments = Attachments::of(base, &self.spec, networks);
-        self.restrict_base(&mut base.clone(), &self.spec, attachments)?;
+        self.restrict_base(&mut base.clone(), &self.spec, &attachments)?;
         Some(attachments)
     }
 
     /// Returns the restrictions of a failed update that its automatic rollback has kept.
     pub fn kept_restrictions(&self) -> Option<Restrictions> {
-        let attachments = self.keeps_restrictions?;
+        let attachments = self.keeps_restrictions.as_ref()?;
         let failed = self.failed_update()?;
         let base = self.base()?;
         let original = self.history.iter().rfind(|kept| kept.version == base.version)?;
@@ -175,7 +175,7 @@ impl Service {
         &self,
         base: &mut ServiceSpec,
         update: &ServiceSpec,
-        attachments: Attachments,
+        attachments: &Attachments,
     ) -> Option<Restrictions> {
         // Routes that survive the rollback need their protection too.
         if self.changes.is_label_set_alone(HTTPS_LABEL) {
@@ -295,7 +295,7 @@ impl Service {
             self.copy_contents(&self.spec.task, &self.kept_secrets, &mut base.spec);
             base.revision = base.spec.task.revision();
         }
-        if let Some(attachments) = self.keeps_restrictions {
+        if let Some(attachments) = &self.keeps_restrictions {
             let mut narrowed = base.spec.clone();
             self.restrict_base(&mut narrowed, &self.spec, attachments);
             // The next write stores this spec, and no node accepts a history with a spec that is too large.

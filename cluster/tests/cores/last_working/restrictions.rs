@@ -120,10 +120,10 @@ fn stack_rollback_does_not_readmit_a_removed_user() {
     assert_eq!(contents.0, users("ada").0);
 }
 
-/// Returns a cluster in which release 1 is on the network `front`, and which has the internal network `vault`.
+/// Returns a cluster in which release 1 is on the network `front`, and which has two internal networks.
 fn with_networks() -> World {
     let mut world = started(World::settled(1), &[]);
-    for (number, name, internal) in [(7, "front", false), (8, "vault", true)] {
+    for (number, name, internal) in [(7, "front", false), (8, "vault", true), (9, "cache", true)] {
         let new = NewObject { id: ObjectId([number; 16]), name: ObjectName::new(name).unwrap(), labels: labels(&[]) };
         world.apply(0, Command::CreateNetwork { new, spec: NetworkSpec { internal, ..Default::default() } }).unwrap();
     }
@@ -158,6 +158,15 @@ fn no_rollback_restores_outbound_access() {
             assert_eq!(world.releases(), [1; 3]);
         }
     }
+}
+
+#[test]
+fn internal_networks_return_while_outbound_access_does_not() {
+    let mut world = with_networks();
+    update(&mut world, |spec| spec.networks = attached(&["front", "cache", "vault"]));
+    deploy(&mut world, 2, ServiceSpec { networks: attached(&["vault"]), ..web(2, FailureAction::Rollback, &[]) });
+    fail_release(&mut world, 2);
+    assert_eq!(world.only_service(0).spec.networks, attached(&["cache", "vault"]));
 }
 
 #[test]

@@ -281,7 +281,7 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
     let mut targets = [ownership.views.rollback_target(service, to), if_completed, if_failed].into_iter().flatten();
     targets.try_for_each(|mut kept| {
         let attachments = Attachments::of(&kept.spec, &service.spec, &ownership.views.networks);
-        kept.spec.keep_restrictions(&service.spec, &[], attachments);
+        kept.spec.keep_restrictions(&service.spec, &[], &attachments);
         check_spec(ownership, Some(service), &kept.spec)
     })
 }

@@ -148,7 +148,7 @@ fn updates_and_rollbacks_gain_no_privileges() {
     for (index, &change) in FIXED.iter().chain(HOST).enumerate() {
         // A rollback does not bring back a closed port or the trust in deploy keys.
         let is_dropped =
-            spec("shop", &[change]).keep_restrictions(&spec("shop", &[]), &[], Attachments::Restore).is_some();
+            spec("shop", &[change]).keep_restrictions(&spec("shop", &[]), &[], &Attachments::Restore).is_some();
         assert!(!may_update(&[], &[change]) && may_roll_back_to(change) == is_dropped, "privilege {index}");
     }
 }

@@ -45,7 +45,7 @@ impl StackRollback {
         for undo in &changes {
             if let Deployed::UpdatedService(before) = &undo.change
                 && let Some(current) = undo.change.service().and_then(|name| specs.get(name))
-                && Attachments::of(&before.revert(current), current, networks) == Attachments::KeepInternal
+                && Attachments::of(&before.revert(current), current, networks) != Attachments::Restore
             {
                 isolating.extend(current.networks.iter().map(|attachment| &attachment.network));
             }
@@ -78,13 +78,13 @@ fn keep_restrictions(undo: &mut Undo, current: Option<&ServiceSpec>, stack: &Sta
         (Reversal::Update(_) | Reversal::ChangedSince, Deployed::UpdatedService(before), Some(current)) => {
             let earlier = before.revert(current);
             let mut spec = earlier.clone();
-            let kept = spec.keep_restrictions(current, deployed, Attachments::of(&earlier, current, networks));
+            let kept = spec.keep_restrictions(current, deployed, &Attachments::of(&earlier, current, networks));
 
             // An application must still reach a database that stays on an internal network.
-            for attachment in current.networks.iter().filter(|attachment| isolating.contains(&attachment.network)) {
-                let can_join = !spec.networks.is_empty() && !spec.task.container.host_network;
-                if can_join && spec.networks.iter().all(|own| own.network != attachment.network) {
-                    spec.networks.push(attachment.clone());
+            for attachment in &current.networks {
+                // Without attachments, it would leave the default network.
+                if isolating.contains(&attachment.network) && !spec.networks.is_empty() {
+                    spec.join(attachment);
                 }
             }
 
@@ -98,7 +98,7 @@ fn keep_restrictions(undo: &mut Undo, current: Option<&ServiceSpec>, stack: &Sta
             let mut unclaimed = spec.clone();
             let ports = deployed.iter().flat_map(|spec| &spec.endpoint.ports);
             unclaimed.endpoint.ports.retain(|own| ports.clone().all(|port| port.outside() != own.outside()));
-            let kept = spec.keep_restrictions(&unclaimed, deployed, Attachments::Restore)?;
+            let kept = spec.keep_restrictions(&unclaimed, deployed, &Attachments::Restore)?;
             undo.change = Deployed::RemovedService(Replaced::new(spec, None));
             Some(kept)
         }

@@ -70,7 +70,7 @@ impl Branch {
         }
         keep_in_history(&mut service, &main.service, main.ended);
         service.changes = changes;
-        service.keeps_restrictions = service.keeps_restrictions.max(other.service.keeps_restrictions);
+        service.keeps_restrictions = service.keeps_restrictions.take().max(other.service.keeps_restrictions.clone());
         let least = main.service.stranded_reservation().least(other.service.stranded_reservation());
         service.reserved_before = Some(least).filter(|least| *least != service.spec.reserved);
         service.author = later.service.author;

@@ -18,7 +18,8 @@ use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::clients::{self, ALLOW_LABEL, DEPLOY_KEYS_LABEL, TRUSTED_PROXIES_LABEL};
 use crate::intent::model::service::https::options::{BASIC_AUTH_LABEL, PROXY_PROTOCOL_LABEL};
 use crate::intent::model::service::https::{HTTPS_LABEL, Route};
-use crate::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
+use crate::intent::model::service::network::{Attachment, Outside, Port, Protocol, PublishMode};
+use crate::limits::ATTACHMENTS_MAX;
 use crate::name::Name;
 
 /// The first format in which automatic rollbacks keep restrictions. Every node derives their result by itself.
@@ -47,17 +48,20 @@ enum Restriction {
 }
 
 /// What a rollback does with the networks of a service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Attachments {
-    #[default]
     Restore,
-    /// The service has only internal networks, and the earlier networks would give it outbound access.
-    KeepInternal,
+    /// The service has only internal networks, and keeps them. Of its earlier networks, only the listed internal
+    /// networks return, because the others would give it outbound access.
+    KeepInternal(BTreeSet<ObjectName>),
 }
 
 impl Attachments {
     pub fn of(earlier: &ServiceSpec, current: &ServiceSpec, networks: &Objects<NetworkSpec>) -> Self {
-        if current.is_isolated(networks) && !earlier.is_isolated(networks) { Self::KeepInternal } else { Self::Restore }
+        if !current.is_isolated(networks) || earlier.is_isolated(networks) {
+            return Self::Restore;
+        }
+        Self::KeepInternal(earlier.internal_networks(networks).cloned().collect())
     }
 }
 
@@ -76,13 +80,13 @@ impl ServiceSpec {
         &mut self,
         current: &Self,
         others: &[&Self],
-        attachments: Attachments,
+        attachments: &Attachments,
     ) -> Option<Restrictions> {
         // Ports and routes come first, because a label is only kept while it has something to protect.
         let mut kept = self.keep_ports(current, others);
         kept.extend(routes::keep(self, current, others));
-        if attachments == Attachments::KeepInternal {
-            kept.extend(self.keep_networks(current));
+        if let Attachments::KeepInternal(returning) = attachments {
+            kept.extend(self.keep_networks(current, returning));
         }
 
         // A port or a route that returns from another service brings its protection along.
@@ -130,20 +134,33 @@ impl ServiceSpec {
 
     /// Returns `true` if the tasks have no outbound access. Without attachments, they use the default network.
     fn is_isolated(&self, networks: &Objects<NetworkSpec>) -> bool {
-        let mut attached = self.networks.iter().map(|attachment| networks.get(&attachment.network));
-        !self.networks.is_empty() && attached.all(|network| network.is_some_and(|network| network.spec.internal))
+        !self.networks.is_empty() && self.internal_networks(networks).count() == self.networks.len()
     }
 
-    fn keep_networks(&mut self, current: &Self) -> Option<Restriction> {
+    fn internal_networks(&self, networks: &Objects<NetworkSpec>) -> impl Iterator<Item = &ObjectName> {
+        let names = self.networks.iter().map(|attachment| &attachment.network);
+        names.filter(|name| networks.get(*name).is_some_and(|network| network.spec.internal))
+    }
+
+    fn keep_networks(&mut self, current: &Self, returning: &BTreeSet<ObjectName>) -> Option<Restriction> {
         if self.task.container.host_network || self.networks == current.networks {
             return None;
         }
 
-        let earlier = core::mem::replace(&mut self.networks, current.networks.clone());
-        Some(Restriction::Isolated {
-            kept: current.networks.iter().map(|attachment| attachment.network.clone()).collect(),
-            wider: earlier.into_iter().map(|attachment| attachment.network).collect(),
-        })
+        let wider = self.networks.iter().map(|attachment| attachment.network.clone()).collect();
+        self.networks.retain(|attachment| returning.contains(&attachment.network));
+        for attachment in &current.networks {
+            self.join(attachment);
+        }
+        let kept = self.networks.iter().map(|attachment| attachment.network.clone()).collect();
+        Some(Restriction::Isolated { kept, wider })
+    }
+
+    /// Adds an attachment, unless the service is on that network already or has no room for another one.
+    pub(crate) fn join(&mut self, attachment: &Attachment) {
+        if self.networks.len() < ATTACHMENTS_MAX && self.networks.iter().all(|own| own.network != attachment.network) {
+            self.networks.push(attachment.clone());
+        }
     }
 
     fn shares_port_with(&self, other: &Self) -> bool {

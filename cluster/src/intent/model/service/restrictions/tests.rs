@@ -35,7 +35,7 @@ fn check_rollbacks(common: &str, cases: &[[&str; 3]]) {
     for case in cases {
         let [current, earlier, expected] = case.map(|words| spec(&format!("{common} {words}")));
         let mut restored = earlier.clone();
-        let kept = restored.keep_restrictions(&current, &[], Attachments::Restore);
+        let kept = restored.keep_restrictions(&current, &[], &Attachments::Restore);
         assert_eq!(restored, expected, "{case:?}");
         assert_eq!(kept.is_some(), restored != earlier, "{case:?}");
     }
@@ -91,10 +91,12 @@ fn rollback_keeps_a_removed_route_closed() {
         ["https=a.test/public:81", "https=a.test:80", "https=a.test/public:80"],
         ["https=www.a.test:80", "https=*.a.test:80", "https=www.a.test:80"],
         ["8080:80@127.0.0.1", "https=a.test:80", ""],
+        ["https=a.test/api/v2:81", "https=a.test:80,a.test/api:81", "https=a.test/api/v2:81"],
+        ["https=a.test:80", "https=a.test:80,a.test/admin:81", "https=a.test:80"],
         // These updates have widened or replaced the route.
         ["https=a.test:80", "https=a.test/public:80", "https=a.test/public:80"],
         ["https=a.test:80,c.test:80", "https=a.test:80,b.test:80", "https=a.test:80,b.test:80"],
-        ["https=b.test:81", "https=a.test:80", "https=a.test:80"],
+        ["https=b.test:81", "https=a.test:80,www.a.test:80", "https=a.test:80,www.a.test:80"],
         ["8080:80", "https=a.test:80", "https=a.test:80"],
     ];
     check_rollbacks("", &cases);
@@ -109,7 +111,7 @@ fn port_or_route_of_another_service_keeps_its_protection() {
     ] {
         let other = ServiceSpec { name: Name::new("proxy").unwrap(), ..spec(other) };
         let mut restored = spec(earlier);
-        restored.keep_restrictions(&spec(""), &[&other], Attachments::Restore);
+        restored.keep_restrictions(&spec(""), &[&other], &Attachments::Restore);
         assert_eq!(restored, spec(expected));
     }
 }
@@ -143,7 +145,7 @@ fn client_without_addresses_never_clears_one() {
 
 #[test]
 fn message_names_the_command_that_lifts_the_restrictions() {
-    let kept = spec("80:80 81:81").keep_restrictions(&spec("80:80@::1 allow=::1"), &[], Attachments::Restore).unwrap();
+    let kept = spec("80:80 81:81").keep_restrictions(&spec("80:80@::1 allow=::1"), &[], &Attachments::Restore).unwrap();
     assert_eq!(
         kept.to_string(),
         "service web keeps port 80/tcp on ::1, port 81/tcp closed, shoal.allow=::1: to admit more clients, run `shoal \
@@ -176,9 +178,9 @@ proptest! {
         let is_exchanged =
             earlier.endpoint.ports.iter().all(|old| current.endpoint.ports.iter().all(|new| !is_related(old, new)));
         let mut restored = earlier;
-        restored.keep_restrictions(&current, &[], Attachments::Restore);
+        restored.keep_restrictions(&current, &[], &Attachments::Restore);
         prop_assert_eq!(restored.check(), Ok(()));
-        prop_assert_eq!(restored.clone().keep_restrictions(&current, &[], Attachments::Restore), None);
+        prop_assert_eq!(restored.clone().keep_restrictions(&current, &[], &Attachments::Restore), None);
 
         let clients = [[10, 0, 0, 9], [10, 0, 0, 8], [192, 0, 2, 9], [192, 0, 2, 8]].map(IpAddr::from);
         let hosts = [[10, 0, 0, 1], [10, 0, 0, 2], [192, 0, 2, 1]].map(IpAddr::from);
