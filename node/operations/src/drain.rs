@@ -57,10 +57,10 @@ fn needed_after_leave(mut views: Views, id: NodeId) -> Vec<String> {
 
 /// Returns `true` if a slot of a replicated service needs a task and has no running task on the node `at`.
 pub fn is_starting(views: &Views, slot: &Slot, at: NodeId) -> bool {
-    let exists = replicated(views).any(|service| service.id == slot.0 && service.spec.has_slot(slot.1));
+    let exists = views.service(&slot.0).is_some_and(|it| it.spec.mode == Mode::Replicated && it.spec.has_slot(slot.1));
     let is_finished = views.attempts.get(slot).is_some_and(|attempts| attempts.next != Next::Another);
     let runs = |task: &TaskView| task.node == at && slot_of(task) == *slot && task.report.state == TaskState::Running;
-    exists && !is_finished && !views.tasks.iter().any(runs)
+    exists && !is_finished && !views.tasks_of(&slot.0).iter().any(runs)
 }
 
 /// Returns the forecast and the progress of the drain of a node.
@@ -137,8 +137,8 @@ fn blocked_service(
     let movable = ties.iter().filter(|tie| tie.is_movable());
     let volumes: BTreeSet<String> = movable.flat_map(Tie::names).map(ToString::to_string).collect();
     let volumes: Vec<String> = volumes.into_iter().collect();
-    // A global service is meant to lose its task on a drained node.
-    if (tasks == 0 && volumes.is_empty()) || (is_global && remaining > 0) {
+    // A global service is meant to lose its task on a drained node, unless that is its last task that works.
+    if (tasks == 0 && volumes.is_empty()) || (is_global && !stops) {
         return None;
     }
 
@@ -311,6 +311,9 @@ mod tests {
         views.tasks = tasks.into();
         let blocked = status_of(&views, node(1)).blocked;
         assert!(blocked[0].describe().starts_with("service web cannot move and stops: it is a global"), "{blocked:?}");
+
+        views.tasks[0].report.state = TaskState::Failed;
+        assert_eq!(status_of(&views, node(1)).blocked, [], "no task works, so none is lost");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use bollard::models::NodeSpecAvailabilityEnum;
 use clap::Args;
+use shoal_api::status::Stored;
 use shoal_api::storage::{BlockedService, DrainStatus, PlannedMove};
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
@@ -69,17 +70,9 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
     }
 
     let accepted = clear_way(args, &status, &[], client, output).await?;
-    if !status.drained {
-        // Jobs are checked last, because a scheduled job can start while a volume is being copied.
-        let patience = if args.force { Duration::ZERO } else { args.timeout.min(PATIENCE) };
-        let mut jobs = Jobs::new("Drain", args.force);
-        let cleared = jobs.clear(&args.node, Instant::now() + patience, client, output).await;
-        cleared.with_context(|| format!("{} was not drained, and is not safe to reboot", status.node))?;
-    }
-
     let earlier = availability(args, client).await?;
     if !status.drained {
-        set_availability(args, Availability::Drain, client).await?;
+        begin(args, &status, client, output).await?;
     }
 
     // A task can write its first data as it stops, and is tied to the node only from then on.
@@ -108,10 +101,28 @@ pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) 
 
     match majority_risk(&status) {
         Some(risk) => output.line(&format!("{node} is drained, but {risk}."))?,
+        None if status.jobs.is_none() => output.line(&format!("{node} is drained."))?,
         None => output.line(&format!("{node} is drained and safe to reboot."))?,
     }
     output.note(&format!("To use it again, run: shoal node update --availability active {node}"));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Lets the running jobs finish, and sets the node's availability. `status` is the forecast that the user has seen.
+async fn begin(args: &DrainArgs, status: &DrainStatus, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    // Jobs are checked last, because a scheduled job can start while a volume is being copied.
+    let patience = if args.force { Duration::ZERO } else { args.timeout.min(PATIENCE) };
+    let cleared = Jobs::new("Drain", args.force).clear(&args.node, Instant::now() + patience, client, output).await;
+    let mut shown = cleared.with_context(|| format!("{} was not drained, and is not safe to reboot", status.node))?;
+    shown.extend(status.blocked.iter().map(BlockedService::describe));
+    shown.extend_from_slice(&status.left_behind);
+
+    // The write names a job that has started since that check.
+    let stored = set_availability(args, Availability::Drain, client).await?;
+    for warning in stored.warnings.iter().flatten().filter(|warning| !shown.contains(warning)) {
+        output.warning(warning);
+    }
+    Ok(())
 }
 
 /// Moves the volumes that the user wants to move, and returns the services that stop nevertheless. Fails unless the
@@ -163,9 +174,9 @@ async fn availability(args: &DrainArgs, client: &Client) -> anyhow::Result<Avail
     })
 }
 
-async fn set_availability(args: &DrainArgs, availability: Availability, client: &Client) -> anyhow::Result<()> {
+async fn set_availability(args: &DrainArgs, availability: Availability, client: &Client) -> anyhow::Result<Stored> {
     let update = NodeUpdateArgs { availability: Some(availability), node: args.node.clone(), ..Default::default() };
-    store(&update, client).await.map(drop)
+    store(&update, client).await
 }
 
 fn majority_risk(status: &DrainStatus) -> Option<String> {

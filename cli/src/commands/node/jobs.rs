@@ -13,7 +13,7 @@ use crate::commands::output::Output;
 
 /// The reason why a node's forecast is incomplete, if [`DrainStatus::jobs`] is `None`.
 pub(super) const UNREPORTED: &str = "the manager runs an earlier release, which does not report the jobs and the \
-                                     global services that stop: upgrade it first";
+                                     global services that stop: use the client of that release";
 
 pub(super) struct Jobs {
     /// The verb that begins the question, such as `Drain`.
@@ -35,19 +35,20 @@ impl Jobs {
     }
 
     /// Waits for the jobs on a node to finish. After the deadline, fails unless the user accepts their interruption.
+    /// Returns the warnings that were printed.
     pub(super) async fn clear(
         &mut self,
         node: &str,
         deadline: Instant,
         client: &Client,
         output: &mut Output,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<String>> {
         loop {
             let status = client.drain_status(node).await?;
             let jobs = self.unaccepted(&status);
             if jobs.is_empty() {
                 output.clear_progress();
-                return Ok(());
+                return Ok(Vec::new());
             }
 
             let names: Vec<&str> = jobs.iter().map(|job| job.service.as_str()).collect();
@@ -58,15 +59,16 @@ impl Jobs {
                 continue;
             }
 
-            for job in &jobs {
-                output.warning(job.describe(&status.node));
+            let warnings: Vec<String> = jobs.iter().map(|job| job.describe(&status.node)).collect();
+            for warning in &warnings {
+                output.warning(warning);
             }
             ensure!(
                 self.force || ask(&format!("{} {} anyway, and interrupt {listed}?", self.verb, status.node))?,
                 "{listed} would be interrupted. Try again later, or use --force to accept that"
             );
             self.accepted.extend(jobs.into_iter().flat_map(|job| job.tasks.clone()));
-            return Ok(());
+            return Ok(warnings);
         }
     }
 }
