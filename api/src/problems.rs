@@ -23,9 +23,6 @@ pub struct Problem {
     /// The other problems that have the same cause, such as the missing tasks of a node that is down.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub effects: Vec<Problem>,
-    /// The time of the last failure, if nothing has shown since then whether the problem lasts.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unconfirmed_since_ms: Option<u64>,
 }
 
 /// The result of one check of one subject.
@@ -91,6 +88,8 @@ pub enum ProblemKind {
     FailoverWaiting,
     /// No node can take a task of a job, of a global service, or of a service whose old tasks still run.
     PlacementBlocked,
+    /// A route has failed, and too few requests have succeeded since to show that it works.
+    RouteUnconfirmed,
     UpdatePaused,
     UpdateRolledBack,
     /// A canary has had too few requests for a decision.
@@ -161,8 +160,9 @@ impl Problem {
         std::iter::once(self).chain(&self.effects)
     }
 
+    /// Only a problem that is known to last begins an alert.
     pub fn finding(&self) -> Finding {
-        if self.unconfirmed_since_ms.is_some() { Finding::Unknown } else { Finding::Fails }
+        if self.kind == ProblemKind::RouteUnconfirmed { Finding::Unknown } else { Finding::Fails }
     }
 
     /// Returns the advice, followed by the command.
@@ -172,7 +172,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 52] = [
+    pub const ALL: [Self; 53] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -195,6 +195,7 @@ impl ProblemKind {
         Self::VolumeDiverged,
         Self::FailoverWaiting,
         Self::PlacementBlocked,
+        Self::RouteUnconfirmed,
         Self::UpdatePaused,
         Self::UpdateRolledBack,
         Self::CanaryInconclusive,
@@ -252,6 +253,7 @@ impl ProblemKind {
             Self::VolumeDiverged => "volume-diverged",
             Self::FailoverWaiting => "failover-waiting",
             Self::PlacementBlocked => "placement-blocked",
+            Self::RouteUnconfirmed => "route-unconfirmed",
             Self::UpdatePaused => "update-paused",
             Self::UpdateRolledBack => "update-rolled-back",
             Self::CanaryInconclusive => "canary-inconclusive",
@@ -297,6 +299,7 @@ impl ProblemKind {
             | Self::ObjectMissing
             | Self::JobFailed
             | Self::PlacementBlocked
+            | Self::RouteUnconfirmed
             | Self::UpdatePaused
             | Self::UpdateRolledBack
             | Self::CanaryInconclusive

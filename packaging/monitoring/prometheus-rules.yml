@@ -38,10 +38,22 @@ groups:
           severity: critical
         annotations:
           summary: "Service {{ $labels.subject }} is below its replicas"
+      # A route that is not confirmed to work keeps this alert open, but does not begin it.
+      - alert: ShoalRouteFailing
+        expr: >-
+          max by (subject) (shoal_problem{kind="route-failing"})
+          or max by (subject) (shoal_problem{kind="route-unconfirmed"})
+          and on (subject) ALERTS{alertname="ShoalRouteFailing", alertstate="firing"}
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "HTTPS requests to service {{ $labels.subject }} fail: run `shoal status`"
       # Covers the problems that have no rule of their own.
       - alert: ShoalProblem
         expr: >-
           max by (kind, subject) (shoal_problem{kind!~"node-(down|maintenance|condition)|service-degraded|job-.*",
+          kind!~"route-(failing|unconfirmed)",
           kind!~"update-paused|disk-full|certificate-expiring|write-conflict|alerts-failing|audit-log-incomplete"})
         for: 2m
         labels:

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_api::problems::{Finding, Problem, ProblemKind};
+use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::status::Status;
 use shoal_client::{Client, ClientError};
 
@@ -40,11 +40,7 @@ pub(super) fn lines(problems: &[Problem]) -> Vec<String> {
 }
 
 fn paragraph(problem: &Problem) -> Vec<String> {
-    let severity = match problem.finding() {
-        Finding::Unknown => "unconfirmed",
-        _ if problem.kind.is_critical() => "error",
-        _ => "warning",
-    };
+    let severity = if problem.kind.is_critical() { "error" } else { "warning" };
     let mut lines = vec![String::new(), format!("{severity}: {} [{}]", problem.summary, problem.kind.word())];
     if !problem.cause.is_empty() {
         lines.push(format!("  {}", problem.cause));

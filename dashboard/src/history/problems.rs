@@ -194,8 +194,7 @@ impl ProblemLog {
     /// Records the findings of the open problems. Returns the subjects of those that continue, by code.
     fn update_open(&mut self, observed: &Observation<'_>) -> BTreeMap<String, BTreeSet<String>> {
         let all = observed.problems.iter().flat_map(Problem::with_effects);
-        let failing = all.filter(|problem| problem.finding() == Finding::Fails);
-        let failing: BTreeMap<_, _> = failing.map(|it| ((it.kind.word(), it.subject.as_str()), it)).collect();
+        let failing: BTreeMap<_, _> = all.map(|it| ((it.kind.word(), it.subject.as_str()), it)).collect();
 
         let mut open: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for past in self.open_problems() {

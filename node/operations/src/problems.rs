@@ -43,7 +43,7 @@ use crate::status;
 pub use clients::failure_of_task;
 pub(crate) use endpoints::tasks_that_fail_requests;
 pub use findings::Findings;
-pub(crate) use unconfirmed::SUCCESSES_MIN;
+pub(crate) use unconfirmed::{SUCCESSES_MIN, ignores_doubts};
 
 /// The maximum length of a cause.
 const CAUSE_BYTES_MAX: usize = 4_096;
@@ -141,7 +141,6 @@ fn problem(kind: ProblemKind, subject: &str, summary: &str, cause: &str, fix: Fi
         advice: fix.advice,
         command: escape::line(&fix.command),
         effects: Vec::new(),
-        unconfirmed_since_ms: None,
     }
 }
 

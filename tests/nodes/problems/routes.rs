@@ -1,7 +1,7 @@
 //! Checks that the alert of a broken site lasts until requests succeed.
 
 use anyhow::{Context, Result, ensure};
-use shoal_api::problems::Problem;
+use shoal_api::problems::{Problem, ProblemKind};
 
 use super::fixture::Fixture;
 use crate::support::until;
@@ -20,7 +20,7 @@ pub(super) fn alert_outlasts_the_visitors(fixture: &mut Fixture) -> Result<()> {
     // A new version has no errors at once. Without it, the test would have to wait five minutes for them to expire.
     fixture.ok(SITE, 1, "shoal service update --env-add RELEASE=2 $NAME")?;
     unconfirmed(fixture)?;
-    fixture.office.shows(1, "status", "unconfirmed: HTTPS requests to service quiet have failed")?;
+    fixture.office.shows(1, "status", "warning: HTTPS requests to service quiet have failed")?;
     ensure!(fixture.overview()?.contains("Not confirmed since"));
 
     // The first node judges the routes, and has only the alert to remind it of this route.
@@ -48,7 +48,7 @@ fn is_resolved(fixture: &Fixture) -> bool {
 fn unconfirmed(fixture: &Fixture) -> Result<Problem> {
     until("the route is not confirmed", || {
         let all: Vec<Problem> = serde_json::from_value(fixture.office.cluster.hosts[0].get("/shoal/problems")?)?;
-        let found = all.iter().find(|problem| problem.subject == SITE && problem.unconfirmed_since_ms.is_some());
+        let found = all.iter().find(|problem| problem.subject == SITE && problem.kind == ProblemKind::RouteUnconfirmed);
         found.cloned().with_context(|| format!("{all:#?}"))
     })
 }

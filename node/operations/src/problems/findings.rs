@@ -4,6 +4,7 @@
 
 use shoal_api::problems::{Extent, Finding, Problem, ProblemKind, SubjectKind};
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::runs::Outcome;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::wire::extension::FORMAT;
@@ -112,7 +113,8 @@ impl<'a> Findings<'a> {
         let name = service.spec.name.as_str();
         let status = ServiceStatus::of(views, service, now_ms);
         let is_job = service.spec.mode.is_job();
-        let is_degraded = self.listed(Kind::ServiceDegraded, name).is_some();
+        // A global service without a node has no slots, and so lacks no tasks.
+        let is_degraded = self.listed(Kind::ServiceDegraded, name).is_some() || status.without_node.is_some();
         // The remaining tasks of a degraded service still show whether it works.
         let has_tasks = !is_degraded || status.working() > 0;
 
@@ -127,6 +129,7 @@ impl<'a> Findings<'a> {
             | Kind::EndpointConflict
             | Kind::LabelInactive => true,
             // A task that is starting may fail like the last one. A worker is expected to pause between two runs.
+            Kind::ServiceDegraded if is_degraded => is_job,
             Kind::ServiceDegraded => {
                 is_job || status.missing().all(|slot| workers::exits_on_purpose(views, service, slot.number))
             }
@@ -135,9 +138,8 @@ impl<'a> Findings<'a> {
             Kind::OutOfMemory | Kind::ProcessLimit | Kind::SecretOutdated | Kind::ReloadFailed => has_tasks,
             // A restart of a task or of its daemon begins a new grace period, which does not open the port.
             Kind::PortNotListening => has_tasks && !endpoints::is_still_closed(views, service, now_ms),
-            Kind::RouteFailing => has_tasks && unconfirmed::has_no_doubt(views, service),
-            // A job that was started again has not succeeded yet. A scheduled job keeps its last outcome.
-            Kind::JobFailed => !is_job || service.scheduled.is_some() || status.wanted() == 0,
+            Kind::RouteFailing | Kind::RouteUnconfirmed => has_tasks && unconfirmed::has_no_doubt(views, service),
+            Kind::JobFailed => !is_job || has_succeeded(&status),
             _ => false,
         }
     }
@@ -165,6 +167,15 @@ impl<'a> Findings<'a> {
             Kind::HttpsCertificateExpiring => self.listed(Kind::HttpsCertificateMissing, name).is_none(),
             _ => false,
         }
+    }
+}
+
+/// A job that was started again, or whose run was replaced by the next run, has not succeeded yet.
+fn has_succeeded(job: &ServiceStatus<'_>) -> bool {
+    let mut runs = job.service.scheduled.iter().flat_map(|scheduled| &scheduled.runs.recent);
+    match runs.find_map(|run| run.end) {
+        Some((outcome, _)) => outcome == Outcome::Succeeded,
+        None => job.wanted() == 0 && job.without_node.is_none(),
     }
 }
 

@@ -77,7 +77,7 @@ fn with_verdict(verdict: Verdict) -> Views {
     views
 }
 
-fn hourly_job(recent: Vec<Run>) -> Views {
+pub(super) fn hourly_job(recent: Vec<Run>) -> Views {
     let mut views = views();
     let job = &mut views.services[0];
     job.spec.mode = Mode::ReplicatedJob { concurrent: 1 };
@@ -91,7 +91,7 @@ fn hourly_job(recent: Vec<Run>) -> Views {
     views
 }
 
-fn run(outcome: Option<Outcome>) -> Run {
+pub(super) fn run(outcome: Option<Outcome>) -> Run {
     let end = outcome.map(|outcome| (outcome, 9));
     Run { revision: 1, order: 1, spec: 1, tick_ms: None, started_ms: 1, missed: 0, skipped: 0, end }
 }

@@ -22,9 +22,7 @@ pub(super) fn routes(views: &Views, known: &[Problem]) -> Vec<Problem> {
 
         let name = service.spec.name.as_str();
         let mut all = known.iter().flat_map(Problem::with_effects);
-        if all.any(|problem| problem.subject == name && problem.kind.is_critical())
-            || ProblemKind::RouteFailing.is_ignored_by(&service.spec.labels)
-        {
+        if all.any(|problem| problem.subject == name && problem.kind.is_critical()) || ignores_doubts(service) {
             continue;
         }
 
@@ -36,10 +34,15 @@ pub(super) fn routes(views: &Views, known: &[Problem]) -> Vec<Problem> {
             "Use the site, or send it requests. The problem ends if they succeed:",
             format!("curl --silent --show-error --output /dev/null --write-out '%{{http_code}} ' {url}"),
         );
-        let found = problem(ProblemKind::RouteFailing, name, &summary, &cause, fix);
-        problems.push(Problem { unconfirmed_since_ms: Some(failed_ms), ..found });
+        problems.push(problem(ProblemKind::RouteUnconfirmed, name, &summary, &cause, fix));
     }
     problems
+}
+
+/// Returns `true` if a label says that the routes of a service need no confirmation.
+pub(crate) fn ignores_doubts(service: &Service) -> bool {
+    let labels = &service.spec.labels;
+    ProblemKind::RouteFailing.is_ignored_by(labels) || ProblemKind::RouteUnconfirmed.is_ignored_by(labels)
 }
 
 /// Returns `true` if a service has no routes, or if a manager has judged them and has no doubt about them.

@@ -21,7 +21,6 @@ struct Managers {
     own_effect: Option<ProblemKind>,
     kind: ProblemKind,
     is_outage: bool,
-    is_unconfirmed: bool,
     /// The finding of a problem that is not listed.
     otherwise: Finding,
     /// The managers whose requests fail.
@@ -52,7 +51,6 @@ impl Managers {
             own_effect: None,
             kind: ProblemKind::ServiceDegraded,
             is_outage: false,
-            is_unconfirmed: false,
             otherwise: Finding::Works,
             blocked: BTreeSet::new(),
             attempts: 0,
@@ -70,7 +68,6 @@ impl Managers {
             advice: text(),
             command: text(),
             effects: Vec::new(),
-            unconfirmed_since_ms: self.is_unconfirmed.then_some(0),
         };
         problem.effects =
             self.effects.iter().map(|name| Problem { subject: name.to_string(), ..problem.clone() }).collect();
@@ -166,10 +163,12 @@ fn each_change_is_sent_once() {
 
 #[test]
 fn unknown_neither_begins_nor_ends_an_alert() {
+    use ProblemKind::{RouteFailing, RouteUnconfirmed};
+
     let mut managers = Managers::new();
     managers.otherwise = Finding::Unknown;
-    for (is_unconfirmed, messages) in [(true, 0), (false, 1), (true, 1), (false, 1)] {
-        managers.is_unconfirmed = is_unconfirmed;
+    for (kind, messages) in [(RouteUnconfirmed, 0), (RouteFailing, 1), (RouteUnconfirmed, 1), (RouteFailing, 1)] {
+        managers.kind = kind;
         managers.run(true, 600);
         managers.schedules = [(node(1), Schedule::new(node(1), managers.now))].into();
         managers.run(false, 600);

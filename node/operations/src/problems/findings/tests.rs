@@ -10,7 +10,7 @@ use shoal_cluster::reports::symptoms::{IGNORE_LABEL, Symptom};
 use shoal_cluster::reports::task::TaskState;
 use shoal_engine::testing::cluster::{NOW_MS, node};
 
-use super::super::tests::{only_web, report, views};
+use super::super::tests::{hourly_job, only_web, report, run, views};
 use super::super::{Fix, of_cluster, problem};
 use super::*;
 
@@ -118,6 +118,24 @@ fn job_that_runs_again_is_unknown_until_it_completes() {
 }
 
 #[test]
+fn replaced_run_is_no_success() {
+    let succeeded = run(Some(Outcome::Succeeded));
+    let replaced = hourly_job(vec![run(None), run(Some(Outcome::Replaced)), succeeded]);
+    assert_eq!(finding(&replaced, "job-failed", "db"), Finding::Unknown);
+    assert_eq!(finding(&hourly_job(vec![run(None), succeeded]), "job-failed", "db"), Finding::Works);
+}
+
+#[test]
+fn global_service_without_a_node_resolves_nothing() {
+    let mut views = only_web(&[]);
+    views.services[1].spec.mode = Mode::Global;
+    views.assignments = Default::default();
+    for code in ["service-degraded", "crash-loop", "out-of-memory", "port-not-listening"] {
+        assert_eq!(finding(&views, code, "web"), Finding::Unknown, "{code}");
+    }
+}
+
+#[test]
 fn route_in_doubt_is_listed_with_the_step_that_confirms_it() {
     let mut views = site();
     let doubt = Symptom::RouteInDoubt(views.services[1].id, None);
@@ -126,6 +144,7 @@ fn route_in_doubt_is_listed_with_the_step_that_confirms_it() {
 
     report(&mut views, 1, doubt, "60000");
     let [listed] = problems(&views).try_into().unwrap();
+    assert!(!listed.kind.is_critical() && listed.finding() == Finding::Unknown);
     assert!(listed.cause.starts_with("Not confirmed since 1970-01-01T00:01:00"), "{listed:?}");
     assert!(listed.command.ends_with(" 'https://www.web.test#[1-20]'"), "{listed:?}");
     assert_eq!(finding(&views, "route-failing", "web"), Finding::Unknown);

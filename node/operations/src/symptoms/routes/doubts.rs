@@ -13,7 +13,7 @@ use shoal_engine::monitoring::traffic::{ClusterTraffic, Meter};
 
 use super::{ERRORS_MIN_IF_QUIET, Requests, RouteKey, route_of};
 use crate::describe::tasks;
-use crate::problems::{SUCCESSES_MIN, tasks_that_fail_requests};
+use crate::problems::{SUCCESSES_MIN, ignores_doubts, tasks_that_fail_requests};
 
 /// This many successes in a row are enough for a route that was down. Other failures can hide among so few.
 const SUCCESSES_MIN_IF_DOWN: u64 = 3;
@@ -77,8 +77,11 @@ impl Doubts {
 
     /// Continues after another judge or a restart. The proxies and the alerts remember what has failed.
     fn resume(&mut self, views: &Views, counts: &ClusterTraffic, now_ms: u64) {
+        // A node keeps its last errors for ever if the clients have moved to another node.
+        let working = counts.series().filter(|series| series.successes_since_error >= SUCCESSES_MIN);
+        let working: BTreeSet<RouteKey> = working.filter_map(|series| route_of(views, series)).collect();
         for series in counts.series().filter(|series| series.errors_since_success >= ERRORS_MIN_IF_QUIET) {
-            if let Some((service, route)) = route_of(views, series) {
+            if let Some((service, route)) = route_of(views, series).filter(|route| !working.contains(route)) {
                 self.open.insert((service, Some(route)), Doubt { was_down: true, ..Doubt::new(now_ms) });
             }
         }
@@ -164,7 +167,7 @@ impl Doubt {
         claims.any(|(claimed, ..)| route.is_none_or(|route| claimed.to_string() == route))
             && !tasks::numbers(views, service).is_empty()
             && (self.tasks.is_empty() || running.any(|task| task.reachable && self.tasks.contains(&task.report.id)))
-            && !ProblemKind::RouteFailing.is_ignored_by(&service.spec.labels)
+            && !ignores_doubts(service)
     }
 }
 

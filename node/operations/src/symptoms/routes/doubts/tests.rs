@@ -154,6 +154,16 @@ fn failing_task_is_in_doubt_until_it_is_replaced_or_requests_succeed() {
 }
 
 #[test]
+fn old_errors_of_an_unused_node_cause_no_new_doubt() {
+    let mut site = Site::abandoned_after("xxxxx");
+    site.series[1].key = site.series[0].key.clone();
+    assert!(!site.respond(1, &".".repeat(20)) && !site.wait());
+
+    site.doubts = Doubts::default();
+    assert!(!site.is_in_doubt());
+}
+
+#[test]
 fn next_judge_continues_from_the_proxies_or_from_an_alert() {
     let mut site = Site::abandoned_after("xxxxx");
     site.doubts = Doubts::default();
