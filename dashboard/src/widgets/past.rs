@@ -1,10 +1,10 @@
 //! The table of past problems and alerts.
 
 use askama::Template;
-use shoal_api::units::duration;
 
 use super::{Badge, Prose, Time};
 use crate::address::matches;
+use crate::format::span;
 use crate::history::problems::{Entry, PastProblem};
 
 #[derive(Template)]
@@ -70,8 +70,4 @@ impl PastRow {
     pub(crate) fn matches(&self, term: &str) -> bool {
         matches(term, [self.badge.text, &self.title, &self.detail.0, &self.facts])
     }
-}
-
-fn span(ms: u64) -> String {
-    duration(std::time::Duration::from_millis(ms)).to_lowercase()
 }
