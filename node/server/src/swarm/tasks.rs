@@ -5,9 +5,11 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
+use std::ops::ControlFlow;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderValue;
 use axum::response::Response;
 use bollard::models::{
     ContainerStatus, ObjectVersion, Task, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskState as DockerState,
@@ -16,6 +18,7 @@ use bollard::models::{
 use serde::Serialize;
 use serde_json::Value;
 use shoal_api::services::{CONDITION_LABEL, END_LABEL, PENDING_LABEL, STOP_LABEL, TaskCondition};
+use shoal_api::status::WARNING_HEADER;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::{Mode, Service};
@@ -43,6 +46,7 @@ const FILTERS: &[&str] =
     &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime", "history"];
 /// Maximum number of pending slots in one response. This keeps the list readable if a service cannot be placed.
 const PENDING_MAX: usize = 10_000;
+const PENDING_WARNING: &str = "only the first 10000 pending tasks are listed: `shoal service ls` counts all tasks";
 
 /// The parsed filters of a task list request.
 #[derive(Debug, Default)]
@@ -110,10 +114,15 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
         archived.tasks.sort_by_key(|task| Reverse(task.view.report.since_ms));
     }
 
-    let response = answer_each(&node.cluster, |show| {
-        let mut dates = visit(&views, &filter, show);
-        visit_archived(&views, &archived.tasks, &filter, &mut dates, show);
+    let mut is_cut = false;
+    let mut response = answer_each(&node.cluster, |show| {
+        let mut visited = visit(&views, &filter, show);
+        is_cut = visited.is_cut;
+        visit_archived(&views, &archived.tasks, &filter, &mut visited.dates, show);
     })?;
+    if is_cut {
+        response.headers_mut().insert(WARNING_HEADER, HeaderValue::from_static(PENDING_WARNING));
+    }
     Ok(archived.gaps.report(response))
 }
 
@@ -300,8 +309,14 @@ fn word(state: DockerState) -> &'static str {
     }
 }
 
+struct Visited {
+    dates: Dates,
+    /// Whether pending tasks were left out.
+    is_cut: bool,
+}
+
 /// Calls `show` for each matching task. There can be thousands, so they are not collected.
-fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) -> Dates {
+fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) -> Visited {
     let mut show = |service: Option<&Service>, task: TaskWithNetworks| {
         if filter.task(&task, service.map(|service| service.spec.name.as_str())) {
             show(task);
@@ -309,10 +324,8 @@ fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetwor
     };
 
     let dates = visit_reported(views, filter, &mut show);
-    if filter.nodes.is_none() {
-        visit_pending(views, filter, &mut show);
-    }
-    dates
+    let is_cut = filter.nodes.is_none() && visit_pending(views, filter, &mut show).is_break();
+    Visited { dates, is_cut }
 }
 
 /// A callback that receives a task's service (if it still exists) and the task.
@@ -475,7 +488,8 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
 }
 
 /// Shows slots without a task as pending tasks. Skips slots whose last task is listed and will not be restarted.
-fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
+/// Breaks if there are too many.
+fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) -> ControlFlow<()> {
     let mut left = PENDING_MAX;
     for service in filter.existing_services(views) {
         // Clients inspect every task of a service, which must not compute the status of all slots each time.
@@ -486,13 +500,17 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
 
         let status = ServiceStatus::of(views, service, now_ms());
         let free = status.slots.iter().filter(|slot| filter.slot(slot.number) && needs_row(&status, slot));
-        for slot in free.take(left) {
+        for slot in free {
+            if left == 0 {
+                return ControlFlow::Break(());
+            }
             left -= 1;
             if let Some(task) = show_pending(&status, slot, filter) {
                 shown(Some(service), task);
             }
         }
     }
+    ControlFlow::Continue(())
 }
 
 fn is_taken(tasks: &[TaskView]) -> bool {

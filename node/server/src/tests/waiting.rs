@@ -69,6 +69,22 @@ async fn pending_slot_explains_why_it_waits() {
 }
 
 #[tokio::test]
+async fn list_says_that_it_leaves_out_pending_tasks() {
+    // Two slots have a task.
+    for (replicas, is_cut) in [(10_002, false), (10_003, true)] {
+        let mut views = unmet();
+        views.services[1].spec.replicas = replicas;
+        let cluster = TestCluster::with(views);
+
+        // The ID matches no task, which keeps the response small.
+        let path = "/tasks?filters=%7B%22service%22:%5B%22web%22%5D,%22id%22:%5B%22zzzzzzzz%22%5D%7D";
+        let request = Request::get(path).body(Body::empty()).unwrap();
+        let response = router(cluster.handle.clone()).oneshot(request).await.unwrap();
+        assert_eq!(response.headers().contains_key(shoal_api::status::WARNING_HEADER), is_cut);
+    }
+}
+
+#[tokio::test]
 async fn isolated_node_suggests_a_new_seed() {
     let warnings =
         async |views| ask(&TestCluster::with(views), Method::GET, "/shoal/status", "").await.1["warnings"].clone();

@@ -141,7 +141,7 @@ fn show_service(status: &ServiceStatus<'_>, index: &NodeIndex) -> shown::Service
         running: status.working(),
         completed: status.finished(),
         reserved: spec.reserved,
-        ports: service.spec.endpoint.ports.iter().take(PORTS_MAX).filter_map(show_port).collect(),
+        ports: show_ports(&spec.endpoint.ports),
         routes: routes(views, service),
         deployments: deployments(views, service),
         problem: None,
@@ -213,6 +213,16 @@ fn waiting_task(status: &ServiceStatus<'_>, index: &NodeIndex, slot: &SlotStatus
         since_ms: None,
         detail: status.reason(slot).unwrap_or_default(),
     }
+}
+
+fn show_ports(ports: &[Port]) -> Vec<String> {
+    let mut all = ports.iter().filter_map(show_port);
+    let mut shown: Vec<String> = all.by_ref().take(PORTS_MAX).collect();
+    let more = all.count();
+    if more > 0 {
+        shown.push(format!("and {more} more"));
+    }
+    shown
 }
 
 fn show_port(port: &Port) -> Option<String> {
