@@ -57,13 +57,16 @@ pub struct Filter {
     pub user: Option<String>,
     /// The name of a node.
     pub node: Option<String>,
-    /// The words of a [`Search`].
-    pub words: String,
-    /// Release 0.5.0 ignores `words`, and looks for this text in each field.
-    pub text: Option<String>,
+    /// The words of a [`Search`]. Release 0.5.0 sends them under another name, and ignores this one.
+    #[serde(alias = "text")]
+    pub words: Option<String>,
 }
 
 impl Filter {
+    pub fn search(&self) -> Search {
+        self.words.as_deref().map_or_default(Search::new)
+    }
+
     fn matches(&self, entry: &AuditEntry) -> bool {
         let is_user = |user: &String| entry.user == *user || entry.user.split(' ').next() == Some(user);
 
@@ -172,7 +175,7 @@ impl AuditLog {
     /// Returns the newest matching entries of the own log and of all copies. `own` is this node's id.
     pub fn search(&self, own: NodeId, filter: &Filter, caller: &Caller) -> io::Result<Vec<AuditEntry>> {
         let mut newest = Newest::new(filter.limit);
-        let search = Search::new(&filter.words);
+        let search = filter.search();
         for name in self.names()? {
             let node_id = if name == OWN { own.to_string() } else { name.clone() };
 

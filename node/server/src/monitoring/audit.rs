@@ -12,7 +12,6 @@ use axum::response::Response;
 use futures::StreamExt;
 use shoal_api::audit::{AuditEntries, AuditEntry};
 use shoal_api::lists::ENTRIES_MAX;
-use shoal_api::search::Search;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::membership::member::Role;
 use shoal_engine::monitoring::audit::{AuditLog, Filter, Newest};
@@ -157,7 +156,6 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
     let tail =
         if params.text("tail") == Some("all") { u64::MAX } else { params.bound("tail")?.unwrap_or(ENTRIES_DEFAULT) };
     let limit = tail.min(ENTRIES_MAX as u64) as usize;
-    let words = params.text("text").unwrap_or_default().trim();
     let filter = Filter {
         // One more entry shows whether the list is complete.
         limit: ENTRIES_MAX.min(limit + 1),
@@ -165,8 +163,7 @@ pub(crate) async fn list(State(node): State<MonitoringAccess>, params: Params) -
         until_ms: milliseconds("until")?,
         user: params.text("user").map(str::to_owned),
         node: params.text("node").map(str::to_owned),
-        words: words.to_owned(),
-        text: (!words.contains(char::is_whitespace)).then(|| words.to_owned()),
+        words: params.text("text").map(str::to_owned),
     };
 
     let mut found = match &node.monitoring.member {
@@ -185,7 +182,7 @@ async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEnt
     let queries = views.listed().map(|member| (member.id, Query::Audit(filter.clone()))).collect();
     let mut responses = std::pin::pin!(super::member_sources(node)?.queries.ask_each::<Vec<AuditEntry>>(queries));
 
-    let search = Search::new(&filter.words);
+    let search = filter.search();
     let mut newest = Newest::new(filter.limit);
     let mut found = AuditEntries::default();
     while let Some((id, response)) = responses.next().await {
@@ -198,7 +195,7 @@ async fn of_cluster(node: &MonitoringAccess, filter: &Filter) -> Result<AuditEnt
             }
         };
 
-        // Release 0.5.0 does not search for several words.
+        // Release 0.5.0 ignores the words, and sends its newest entries.
         let was_full = entries.len() >= filter.limit;
         entries.retain(|entry| entry.matches(&search));
         if was_full && entries.len() < filter.limit {

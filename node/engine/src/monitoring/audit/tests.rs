@@ -41,7 +41,7 @@ fn result_replaces_the_first_line() {
     let found = search(&AuditLog::open(data.path()), Filter::default());
     let found: Vec<_> = found.iter().map(|entry| (entry.target.as_str(), entry.status)).collect();
     assert_eq!(found, [("web", Some(200)), ("interrupted", None)]);
-    assert_eq!(targets(&log, Filter { words: "unfinished".into(), ..Filter::default() }), ["interrupted"]);
+    assert_eq!(targets(&log, Filter { words: Some("unfinished".into()), ..Filter::default() }), ["interrupted"]);
 }
 
 #[test]
@@ -52,8 +52,10 @@ fn filters_select_the_newest_matches() {
         log.append(&mut entry(time_ms, target));
     }
 
-    assert_eq!(targets(&log, Filter { limit: 1, words: "service rm WEB".into(), ..Filter::default() }), ["web2"]);
+    assert_eq!(targets(&log, Filter { limit: 1, words: Some("service rm WEB".into()), ..Filter::default() }), ["web2"]);
     assert_eq!(targets(&log, Filter { since_ms: Some(2), until_ms: Some(4), ..Filter::default() }), ["db", "web2"]);
+    let of_previous_release = serde_json::from_str(r#"{"limit":9,"text":"db"}"#).unwrap();
+    assert_eq!(targets(&log, of_previous_release), ["db"]);
     assert_eq!(targets(&log, Filter { user: Some("ada".into()), ..Filter::default() }).len(), 4);
     assert_eq!(targets(&log, Filter { user: Some("ad".into()), ..Filter::default() }).len(), 0);
 }
