@@ -25,6 +25,7 @@ pub mod pattern;
 pub mod plan_table;
 pub mod preview;
 pub mod problems;
+pub mod progress;
 pub mod release;
 pub mod requests;
 pub mod resources;

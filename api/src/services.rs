@@ -61,12 +61,6 @@ pub enum TaskCondition {
     GivenUp,
     /// The task has failed its health check since its start, but keeps running because it has data.
     Overdue,
-    /// The task runs a version that has not worked yet, although no update is in progress, such as a first version.
-    Unproven,
-    /// Like [`Self::Unproven`], but the task has listened only at a loopback address for too long.
-    Unreachable,
-    /// The task runs in an update that is still in progress, but whose version has worked.
-    Proven,
 }
 
 /// The kind of reason why a slot has no task.

@@ -133,6 +133,7 @@ const OPERATIONS_LAYERS: &[&str] = &[
     "monitoring",
     "describe",
     "status",
+    "progress",
     "canary",
     "events",
     "forecast",

@@ -12,7 +12,7 @@ use crate::support::shell::load_image;
 use crate::support::{Lab, PROGRAM};
 use crate::{
     admission, backups, clocks, daemon, disks, failover, images, jobs, logs, network, placement, services, stacks,
-    tasks, volumes,
+    tasks, volumes, waiting,
 };
 
 /// A test that starts its own node.
@@ -107,6 +107,8 @@ const SHELL: &[(&str, Test<Hosts>)] = named_by_function![
     placement::rebalancing::tasks_with_volumes_of_their_image_stay,
     placement::rebalancing::only_the_tasks_of_a_lost_node_move,
     services::commands::wait_times_out_with_reason,
+    waiting::every_command_ends_with_every_result,
+    waiting::global_update_names_a_paused_node,
     services::commands::listed_names_and_formats_work,
     tasks::options::docker_socket_maps_to_node_socket,
     stacks::deploying::docker_and_shoal_deploy_same_spec,

@@ -38,6 +38,7 @@ mod traffic;
 mod trust;
 mod upgrade;
 mod volumes;
+mod waiting;
 
 use std::process::ExitCode;
 

@@ -182,6 +182,10 @@ fn rolling_upgrade_restarts_no_task_and_loses_no_request(release: &Release) -> R
     let page = hosts.settle("page", 3)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
 
+    // The count of tasks at the end shows that this command has written nothing.
+    let refused = text(&hosts.hosts[0].node.command("service scale still=5")?);
+    ensure!(refused.contains("node node1 runs an earlier release"), "{refused}");
+
     for index in 0..hosts.hosts.len() {
         wait_for_format(&hosts, release.listing.format)?;
         hosts.hosts[index].restart(Path::new(PROGRAM))?;

@@ -1,23 +1,23 @@
 //! `shoal service` creates, lists, updates and removes services.
 
-pub(super) mod canary;
-mod converge;
-pub(super) mod crash_loop;
+mod canary;
+mod crash_loop;
 mod create;
 mod devices;
 pub(super) mod env;
-pub(super) mod failure;
+mod failure;
 mod fields;
 mod flags;
 mod generic;
 mod given;
+mod goal;
 mod list;
 mod mode;
 pub(super) mod mounts;
 mod options;
 pub(super) mod overwritten;
 mod ports;
-mod progress;
+pub(super) mod progress;
 mod references;
 mod reload;
 mod restart;
@@ -26,15 +26,18 @@ mod schedule;
 pub(super) mod ties;
 mod update;
 mod uses;
+mod wait;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
-use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
+use bollard::models::{Service, ServiceSpec};
 use clap::{ArgAction, Args, Subcommand};
 use shoal_api::error::ErrorCode;
+use shoal_api::progress::Write;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 use shoal_client::options::Resource;
@@ -46,14 +49,15 @@ use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::upgrade;
 use crate::logins;
-pub(super) use converge::{INTERRUPTED, INTERVAL, Stability, converge};
+pub(super) use goal::Goal;
 pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
 pub(super) use mode::is_job;
 use mode::set_replicas;
 pub(super) use options::{labels, ulimit};
-pub(super) use progress::Progress;
 pub(super) use reload::Reloading;
 pub(super) use restart::force_update;
+pub(super) use wait::{Exit, INTERVAL, Next, Waiter, version_of};
+pub(super) use watch::{End, Watch};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -137,15 +141,9 @@ pub struct WaitArgs {
     #[arg(short, long)]
     pub(super) quiet: bool,
     /// Fail after waiting this long, such as 90s. The operation continues in the background [default: until tasks
-    /// have kept exiting for 2 minutes].
+    /// have kept exiting for 2 minutes, or no node has been able to take a task for 30 seconds].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,
-    /// Whether the command changed only the number of replicas, and need not wait for the promotion of a canary.
-    #[arg(skip)]
-    pub(super) is_scaling: bool,
-    /// Whether the command has started an update, for which a rollback is a failure.
-    #[arg(skip)]
-    pub(super) is_update: bool,
 }
 
 // The flags of the Docker CLI that concern registries.
@@ -214,6 +212,8 @@ pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {
 }
 
 /// Edits a service's spec. Retries from the start if another client changed the service in the meantime.
+///
+/// Returns the service with the new spec, but with the version that the write has replaced.
 pub(super) async fn change(
     client: &Client,
     output: &mut Output,
@@ -252,14 +252,18 @@ async fn run_scale(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
+    let names: Vec<String> = scales.iter().map(|(name, _)| name.clone()).collect();
+    let mut waiter = Waiter::before_writing(wait, &names, client).await?;
+
     let mut scaled = Vec::new();
     for (name, replicas) in scales {
         let service = change(client, output, name, |spec| set_replicas(spec, *replicas)).await?;
         output.line(&format!("{name} scaled to {replicas}"))?;
+        waiter.follow_service(&service, Write::default(), Goal::Change);
         scaled.push(service.id.unwrap_or_else(|| name.clone()));
     }
 
-    let code = converge_all(WaitArgs { is_scaling: true, ..wait }, &scaled, client, output).await?;
+    let code = waiter.finish(output).await?;
     if code == ExitCode::SUCCESS && !wait.detach {
         // If a service is named twice, its last count applies.
         for (id, (_, replicas)) in scaled.iter().zip(scales).collect::<BTreeMap<_, _>>() {
@@ -267,139 +271,9 @@ async fn run_scale(
             overwritten::check(&ServiceSpec::default(), &current, |spec| set_replicas(spec, *replicas))?;
         }
         if !wait.quiet {
-            let names: Vec<&str> = scales.iter().map(|(name, _)| name.as_str()).collect();
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
             ties::print(&names, client, output).await;
         }
     }
     Ok(code)
-}
-
-/// Waits for each service in turn. A paused or rolled-back update makes the result a failure, but the remaining
-/// services are still awaited. Ctrl-C stops the wait.
-pub(super) async fn converge_all(
-    wait: WaitArgs,
-    ids: &[String],
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<ExitCode> {
-    if wait.detach {
-        return Ok(ExitCode::SUCCESS);
-    }
-
-    let started = Instant::now();
-    let mut overall = ExitCode::SUCCESS;
-    for id in ids {
-        let timeout = wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
-        let wait = WaitArgs { timeout, is_update: !wait.is_scaling, ..wait };
-        match converge(wait, id, client, output).await? {
-            ExitCode::SUCCESS => {
-                let service = client.service(id).await?;
-                if let Some(failure) = update_failure(&service, wait) {
-                    let kept = overwritten::kept_by_rollback(&service);
-                    let name = service.spec.and_then(|spec| spec.name).unwrap_or_default();
-                    output.note(&format!("service {name}: {failure}{kept}"));
-                    overall = ExitCode::FAILURE;
-                }
-            }
-            code if code == INTERRUPTED.into() => return Ok(code),
-            code => overall = code,
-        }
-    }
-    Ok(overall)
-}
-
-const ROLLED_BACK: &str = "the update failed and was rolled back";
-
-/// Says why a service that has converged does not run the requested spec.
-fn update_failure(service: &Service, wait: WaitArgs) -> Option<&'static str> {
-    // The replica count applies whatever becomes of an update.
-    if wait.is_scaling {
-        return None;
-    }
-
-    match service.update_status.as_ref()?.state {
-        Some(UpdateState::ROLLBACK_COMPLETED) => Some(ROLLED_BACK),
-        // A status without a state belongs to a pause that the last write has not ended.
-        None => Some("the change is stored, but an earlier update is still paused"),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::Router;
-    use axum::routing::get;
-    use tokio::net::UnixListener;
-
-    use super::*;
-
-    const WAIT: WaitArgs = WaitArgs { detach: false, quiet: false, timeout: None, is_scaling: false, is_update: false };
-
-    /// A task whose start time is in the future because its node's clock is ahead.
-    const TASKS: &str = r#"[{
-        "DesiredState": "running", "Status": { "State": "running", "Timestamp": "2100-01-01T00:00:00Z" }
-    }]"#;
-
-    async fn converged(service: &'static str) -> ExitCode {
-        converged_with(service, TASKS).await
-    }
-
-    /// Waits for a service on a mock node that returns this JSON for it and its tasks.
-    async fn converged_with(service: &'static str, tasks: &'static str) -> ExitCode {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("shoal.sock");
-        let node = Router::new()
-            .route("/services/web", get(move || async move { service }))
-            .route("/tasks", get(move || async move { tasks }));
-        let listener = UnixListener::bind(&socket).unwrap();
-        let serving = tokio::spawn(async move { axum::serve(listener, node).await });
-
-        let client = Client::connect(&socket).await.unwrap();
-        let wait = WaitArgs { quiet: true, ..WAIT };
-        let code = converge_all(wait, &["web".to_owned()], &client, &mut Output::new()).await;
-        serving.abort();
-        code.unwrap()
-    }
-
-    /// After a rollback all tasks are running, but not with the requested spec.
-    #[tokio::test]
-    async fn rolled_back_update_is_a_failure() {
-        assert_eq!(converged(r#"{ "UpdateStatus": { "State": "completed" } }"#).await, ExitCode::SUCCESS);
-        assert_eq!(converged(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).await, ExitCode::FAILURE);
-    }
-
-    #[tokio::test]
-    async fn rollback_that_waits_for_a_node_ends_the_update() {
-        let service = r#"{
-            "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } }, "UpdateStatus": { "State": "rollback_started" }
-        }"#;
-        let tasks = r#"[
-            { "Slot": 1, "DesiredState": "running", "Status": { "State": "running" },
-              "Labels": { "shoal.task.condition": "proven" } },
-            { "Slot": 2, "DesiredState": "running", "Status": { "State": "pending" },
-              "Labels": { "shoal.task.pending": "volume" } }
-        ]"#;
-        let code = tokio::time::timeout(Duration::from_mins(1), converged_with(service, tasks)).await;
-        assert_eq!(code, Ok(ExitCode::FAILURE));
-    }
-
-    #[test]
-    fn scaling_during_a_rollback_succeeds() {
-        let service: Service =
-            serde_json::from_str(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).unwrap();
-        assert_eq!(update_failure(&service, WaitArgs { is_scaling: true, ..WAIT }), None);
-    }
-
-    #[tokio::test]
-    async fn update_that_stays_paused_is_a_failure() {
-        assert_eq!(converged(r#"{ "UpdateStatus": { "Message": "update paused" } }"#).await, ExitCode::FAILURE);
-    }
-
-    #[tokio::test]
-    async fn convergence_waits_for_the_monitor_period() {
-        let started = Instant::now();
-        let code = converged(r#"{ "Spec": { "UpdateConfig": { "Monitor": 300000000 } } }"#).await;
-        assert_eq!(code, ExitCode::SUCCESS);
-        assert!(started.elapsed() >= Duration::from_millis(300), "{:?}", started.elapsed());
-    }
 }

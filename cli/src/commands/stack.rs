@@ -24,7 +24,6 @@ mod sources;
 mod step;
 mod variables;
 mod volumes;
-mod watch;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};

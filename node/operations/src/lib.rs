@@ -16,6 +16,7 @@ pub mod membership;
 pub mod monitoring;
 pub mod preview;
 pub mod problems;
+pub mod progress;
 pub mod status;
 pub mod symptoms;
 pub mod volumes;

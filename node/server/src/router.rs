@@ -221,6 +221,7 @@ fn cluster_routes() -> Router<ApiState> {
         .route("/shoal/conflicts", get(conflicts::list))
         .route("/shoal/plan", get(plan::plan))
         .route("/shoal/ports", get(ports::conditions))
+        .route("/shoal/progress", post(crate::shoal::progress::show))
         .route("/shoal/services/{id}/history", get(rollouts::history))
         .route("/shoal/services/{id}/run", post(schedules::run))
         .route("/shoal/services/{id}/canary", get(canary::show))

@@ -12,6 +12,7 @@ pub mod plan;
 pub(crate) mod port_forward;
 pub(crate) mod preview;
 mod privileges;
+pub(crate) mod progress;
 pub(crate) mod state;
 pub mod status;
 pub mod tokens;

@@ -13,6 +13,7 @@ mod older;
 mod own;
 mod ports;
 mod preview;
+mod progress;
 mod reach;
 mod read_back;
 mod templates;

@@ -211,6 +211,11 @@ fn send(target: &Target<'_>, request: &Request, load: Load) -> Result<bool> {
     let method = if request.route.starts_with("POST ") { "POST" } else { "GET" };
     let body = match request.route {
         "POST /shoal/validate" => large_spec().to_string(),
+        "POST /shoal/progress" => {
+            let names = (1..10_000).map(|number| format!("no-{number}")).chain(["long".to_owned()]);
+            let services: serde_json::Map<_, _> = names.map(|name| (name, json!({}))).collect();
+            json!({ "services": services }).to_string()
+        }
         "POST /shoal/dashboard" => "{}".to_owned(),
         _ => String::new(),
     };

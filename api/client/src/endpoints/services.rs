@@ -1,7 +1,10 @@
 //! Endpoints for services, jobs and tasks.
 
+use std::collections::BTreeMap;
+
 use bollard::models::{Service, ServiceSpec, Task};
 use shoal_api::canary::CanaryStatus;
+use shoal_api::progress::{Progress, ProgressRequest, ProgressResponse, Write};
 use shoal_api::schedules::RunStarted;
 use shoal_api::services::ServiceVersion;
 use shoal_api::status::{Created, Stored};
@@ -73,6 +76,17 @@ impl Client {
         self.service_update(name, version, spec).query("rollback", to)
     }
 
+    /// Returns what has become of writes to services.
+    pub async fn progress(&self, request: &ProgressRequest) -> Result<ProgressResponse> {
+        self.post(&["shoal", "progress"]).json(request).parse().await
+    }
+
+    /// Returns the state of the replicas of services, keyed by the given names.
+    pub async fn current_progress(&self, names: &[String]) -> Result<BTreeMap<String, Progress>> {
+        let services = names.iter().map(|name| (name.clone(), Write::default())).collect();
+        Ok(self.progress(&ProgressRequest { services, ..ProgressRequest::default() }).await?.services)
+    }
+
     /// Returns the canary that holds back a service's update.
     pub async fn canary(&self, name: &str) -> Result<Option<CanaryStatus>> {
         self.get(&["shoal", "services", name, "canary"]).parse().await
@@ -103,10 +117,6 @@ impl Client {
 
     pub async fn schedules(&self, filters: &Filters) -> Result<Vec<Job>> {
         self.get(&["services"]).filters(filters).parse().await
-    }
-
-    pub async fn schedule(&self, name: &str) -> Result<Job> {
-        self.get(&["services", name]).parse().await
     }
 
     pub async fn run_job(&self, name: &str) -> Result<RunStarted> {

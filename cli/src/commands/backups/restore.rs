@@ -1,16 +1,16 @@
 //! `shoal backup restore` follows a restore, and waits for the services to start.
 
 use std::process::ExitCode;
-use std::time::Instant;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use futures::TryStreamExt;
 use shoal_api::backups::{Restore, RestoreEvent, Selection};
+use shoal_api::progress::Write;
 use shoal_client::Client;
 
 use crate::commands::output::Output;
-use crate::commands::service::{INTERRUPTED, WaitArgs, converge};
+use crate::commands::service::{Goal, WaitArgs, Waiter};
 
 const DISCONNECTED: &str = "lost the connection to the node before the restore had ended, so only some \
                             volumes may have been replaced: run the command again";
@@ -73,6 +73,8 @@ pub(super) async fn run(args: RestoreArgs, client: &Client, output: &mut Output)
         is_dry_run: dry_run,
     };
 
+    let wait = WaitArgs { detach: wait.detach || dry_run, ..wait };
+    let mut waiter = Waiter::before_writing(wait, &[], client).await?;
     let mut events = client.restore_backup(&request).await?;
     let services = loop {
         match events.try_next().await.ok().flatten().context(DISCONNECTED)? {
@@ -84,17 +86,8 @@ pub(super) async fn run(args: RestoreArgs, client: &Client, output: &mut Output)
         }
     };
 
-    let started = Instant::now();
-    let mut result = ExitCode::SUCCESS;
     for service in &services {
-        let timeout = wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
-        let code = converge(WaitArgs { timeout, ..wait }, service, client, output).await?;
-        if code == ExitCode::from(INTERRUPTED) {
-            return Ok(code);
-        }
-        if code != ExitCode::SUCCESS {
-            result = code;
-        }
+        waiter.follow(service, service, Write::default(), Goal::Change);
     }
-    Ok(result)
+    waiter.finish(output).await
 }

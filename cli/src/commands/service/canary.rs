@@ -1,20 +1,16 @@
-//! Canaries: their flags, their progress, and `shoal service promote`.
+//! Canaries: their flags, and `shoal service promote`.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
+use bollard::models::ServiceSpec;
 use clap::Args;
-use shoal_api::canary::CanaryStatus;
+use shoal_api::progress::Write;
 use shoal_client::Client;
 use shoal_cluster::intent::model::canary::{CANARY_LABEL, ERROR_RATE_LABEL, HOLD_LABEL, LABELS, REQUESTS_LABEL};
 
-use super::{WaitArgs, converge_all};
+use super::{Goal, WaitArgs, Waiter, version_of};
 use crate::commands::output::Output;
-
-/// How often the error rates are fetched. Each time, the node asks all proxies.
-const INTERVAL: Duration = Duration::from_secs(1);
 
 // Docker's API has no fields for a canary, so it is stored in service labels.
 #[derive(Debug, Args)]
@@ -66,60 +62,13 @@ pub struct PromoteArgs {
 }
 
 pub(super) async fn promote(args: PromoteArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let service = client.service(&args.service).await?;
+    let mut waiter = Waiter::before_writing(args.wait, std::slice::from_ref(&args.service), client).await?;
+
     let stored = client.promote_canary(&args.service).await?;
     output.line(&args.service)?;
     output.stored(&stored);
-    converge_all(args.wait, &[args.service], client, output).await
-}
 
-fn has_canary(spec: &ServiceSpec) -> bool {
-    spec.labels.as_ref().is_some_and(|labels| labels.contains_key(CANARY_LABEL))
-}
-
-/// Follows the canary of one update.
-#[derive(Debug, Default)]
-pub(in crate::commands) struct CanaryWatch {
-    /// The start time of the update, which identifies it.
-    started_at: Option<String>,
-    fetched: Option<Instant>,
-    /// The canary, while it holds back the update.
-    pub(in crate::commands) status: Option<CanaryStatus>,
-    /// Whether another update has taken the place of this update. Its success says nothing about this update.
-    pub(super) is_replaced: bool,
-}
-
-impl CanaryWatch {
-    /// Records the current state of the service, and prints the reason for a rollback.
-    pub(in crate::commands) async fn observe(
-        &mut self,
-        service: &Service,
-        client: &Client,
-        output: &mut Output,
-    ) -> anyhow::Result<()> {
-        let Some(spec) = &service.spec else { return Ok(()) };
-        let name = spec.name.as_deref().unwrap_or_default();
-        let update = service.update_status.clone().unwrap_or_default();
-
-        if matches!(update.state, Some(UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_COMPLETED)) {
-            if self.fetched.take().is_some() {
-                output.note(&format!("service {name}: {}", update.message.unwrap_or_default()));
-            }
-        } else if let (Some(own), Some(current)) = (&self.started_at, &update.started_at) {
-            self.is_replaced |= own != current;
-        }
-
-        if update.state != Some(UpdateState::UPDATING) || !has_canary(spec) {
-            self.status = None;
-        } else if self.fetched.is_none_or(|fetched| fetched.elapsed() >= INTERVAL) {
-            self.started_at = update.started_at;
-            self.status = client.canary(name).await?;
-            self.fetched = Some(Instant::now());
-        }
-        Ok(())
-    }
-}
-
-/// Returns the message for an update that was replaced.
-pub(super) fn replaced_message(name: &str) -> String {
-    format!("service {name}: another update replaced this update. Run `shoal service history {name}` to see it.")
+    waiter.follow_service(&service, Write::version(version_of(&service)), Goal::Change);
+    waiter.finish(output).await
 }

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use bollard::models::ServiceSpec;
 use clap::Args;
+use shoal_api::progress::Write;
 use shoal_client::Client;
 
 use super::canary::CanaryArgs;
@@ -13,7 +14,7 @@ use super::options::{ListArgs, PolicyArgs, labels};
 use super::rolling::RollingArgs;
 use super::schedule::ScheduleArgs;
 use super::uses::UseArgs;
-use super::{CompatibilityArgs, WaitArgs, converge, ties};
+use super::{CompatibilityArgs, Goal, WaitArgs, Waiter, ties};
 use crate::commands::output::Output;
 use crate::logins;
 
@@ -59,15 +60,24 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     let mut spec = spec(args)?;
     uses.apply(&mut spec);
 
+    let mut waiter = Waiter::before_writing(wait, &[], client).await?;
     let created = logins::logged_in(client, super::image_of(&spec)).await.create_service(&spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);
+    if wait.detach {
+        return Ok(ExitCode::SUCCESS);
+    }
 
-    let code = converge(wait, &created.id, client, output).await?;
-    if code == ExitCode::SUCCESS && !wait.detach && !wait.quiet {
-        // The node chooses a name if the spec has none.
-        let name = client.service(&created.id).await?.spec.and_then(|spec| spec.name);
-        ties::print(name.as_deref().as_slice(), client, output).await;
+    // The node chooses a name if the spec has none.
+    let name = match spec.name {
+        Some(name) if !name.is_empty() => name,
+        _ => client.service(&created.id).await?.spec.and_then(|spec| spec.name).unwrap_or_default(),
+    };
+    waiter.follow(&created.id, &name, Write::version(1), Goal::Change);
+
+    let code = waiter.finish(output).await?;
+    if code == ExitCode::SUCCESS && !wait.quiet {
+        ties::print(&[&name], client, output).await;
     }
     Ok(code)
 }

@@ -10,7 +10,6 @@ use shoal_client::Client;
 use shoal_client::options::Filters;
 use shoal_cluster::reports::stop::StopReason;
 
-use super::failure::code_of;
 use super::{mode, schedule};
 use crate::commands::node;
 use crate::commands::objects::ListArgs;
@@ -195,7 +194,9 @@ pub(in crate::commands) async fn tasks_where(
 
 /// Returns why a task is stopping or was stopped, unless its error already says that.
 fn stop_note(task: &Task) -> Option<String> {
-    let reason = code_of::<StopReason>(task, STOP_LABEL).filter(|reason| reason.emergency().is_none())?;
+    let code = task.labels.as_ref()?.get(STOP_LABEL)?.as_str();
+    let reason =
+        serde_json::from_value::<StopReason>(code.into()).ok().filter(|reason| reason.emergency().is_none())?;
     let is_stopping = task.status.as_ref()?.state == Some(TaskState::RUNNING);
     Some(if is_stopping { format!("stopping: {reason}") } else { reason.to_string() })
 }

@@ -4,10 +4,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use bollard::models::{Service, Task, TaskState};
+use shoal_api::progress::TaskFailure;
 use shoal_client::Client;
 use shoal_client::options::Filters;
+use shoal_cluster::intent::model::update::UpdateConfig;
 
-use super::converge::monitor;
 use super::{INTERVAL, failure, reloads_files};
 use crate::commands::output::Output;
 
@@ -32,7 +33,11 @@ impl Reloading {
         let tasks = client.tasks(&Filters::by("service", &id)).await?;
         let is_running = |task: &Task| task.status.as_ref().and_then(|status| status.state) == Some(TaskState::RUNNING);
         let tasks = tasks.into_iter().filter(is_running).filter_map(|task| task.id).collect();
-        Ok(Some(Self { id, name: spec.name.clone().unwrap_or_default(), monitor: monitor(service), tasks }))
+
+        let monitor_ns = spec.update_config.as_ref().and_then(|config| u64::try_from(config.monitor?).ok());
+        let monitor =
+            monitor_ns.map_or(Duration::from_millis(UpdateConfig::default().monitor_ms), Duration::from_nanos);
+        Ok(Some(Self { id, name: spec.name.clone().unwrap_or_default(), monitor, tasks }))
     }
 
     /// Fails if a task exits between `replaced_at` and the end of the service's update monitor period.
@@ -50,7 +55,9 @@ impl Reloading {
             let is_last_check = replaced_at.elapsed() >= period;
             let tasks = client.tasks(&Filters::by("service", &self.id)).await?;
             if let Some(task) = tasks.iter().find(|task| self.has_exited(task)) {
-                failure::report(name, task, client, output).await;
+                let error = task.status.as_ref().and_then(|status| status.err.clone());
+                let task = TaskFailure { task: task.id.clone().unwrap_or_default(), error, is_overdue: false };
+                failure::report(name, &task, client, output).await;
                 output.note(&format!(
                     "a task of service {name} has exited after it reloaded {object}\n\
                      Run `shoal service rollback {name}` to give the service the previous contents."

@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use bollard::models::ServiceSpec;
 use clap::Args;
+use shoal_api::progress::Write;
 use shoal_client::Client;
 use shoal_compose::is_scheduled;
 
-use super::{WaitArgs, change, converge_all, overwritten};
+use super::{Goal, WaitArgs, Waiter, change, version_of};
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
@@ -38,23 +39,17 @@ pub(super) async fn run(args: &RestartArgs, client: &Client, output: &mut Output
         }
     }
 
-    let mut restarted = Vec::new();
+    let mut waiter = Waiter::before_writing(args.wait, &ids, client).await?;
     for (id, name) in ids.iter().zip(names) {
         let restart = |spec: &mut ServiceSpec| {
             force_update(spec);
             Ok(())
         };
-        restarted.push(change(client, output, id, restart).await?);
+        let service = change(client, output, id, restart).await?;
         output.line(name)?;
+        waiter.follow_service(&service, Write::version(version_of(&service) + 1), Goal::Change);
     }
-
-    let code = converge_all(args.wait, &ids, client, output).await?;
-    if code == ExitCode::SUCCESS && !args.wait.detach {
-        for (id, written) in ids.iter().zip(&restarted) {
-            overwritten::check_forced(written, &client.service(id).await?)?;
-        }
-    }
-    Ok(code)
+    waiter.finish(output).await
 }
 
 /// Changes a spec so that writing it replaces all tasks, or runs a job again.

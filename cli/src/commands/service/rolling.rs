@@ -9,12 +9,13 @@ use bollard::models::{
     ServiceSpecUpdateConfigOrderEnum as Order,
 };
 use clap::{Args, ValueEnum};
+use shoal_api::progress::Write;
 use shoal_api::services::ServiceVersion;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 
 use super::mode::is_job;
-use super::{WaitArgs, converge, overwritten};
+use super::{Goal, WaitArgs, Waiter, overwritten, version_of};
 use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::ago;
@@ -154,12 +155,14 @@ pub(super) async fn rollback(args: &RollbackArgs, client: &Client, output: &mut 
     let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let spec = service.spec.clone().unwrap_or_default();
 
+    let mut waiter = Waiter::before_writing(args.wait, &[id.to_owned()], client).await?;
     let stored = client.roll_back_service(id, version, &spec, args.to).await?;
     output.line(&args.service)?;
     output.stored(&stored);
 
     let restored = client.service(id).await?.spec.unwrap_or_default();
-    let code = converge(args.wait, id, client, output).await?;
+    waiter.follow_service(&service, Write::version(version_of(&service) + 1), Goal::Change);
+    let code = waiter.finish(output).await?;
     if code == ExitCode::SUCCESS {
         overwritten::check_restored(&restored, client).await?;
     }

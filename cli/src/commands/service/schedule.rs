@@ -1,25 +1,22 @@
 //! Scheduled jobs: the flags that set a schedule, the table in `service ls`, and `shoal service run`.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
 use bollard::models::{Service, ServiceSpec};
 use clap::Args;
-use shoal_api::schedules::{JobRun, RunState};
+use shoal_api::progress::Write;
+use shoal_api::schedules::JobRun;
 use shoal_api::units::parse_duration;
 use shoal_client::Client;
 use shoal_client::options::Filters;
 use shoal_cluster::intent::model::schedule::{OVERLAP_LABEL, SCHEDULE_LABEL, TIMEZONE_LABEL};
 
-use super::crash_loop::{self, CrashLoop};
-use super::failure;
+use super::{Goal, WaitArgs, Waiter};
 use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::{ago, capitalised};
-
-/// How often the run is polled.
-const INTERVAL: Duration = Duration::from_millis(200);
 
 // Docker's API has no fields for a schedule, so it is stored in service labels.
 #[derive(Debug, Args)]
@@ -61,7 +58,7 @@ pub struct RunArgs {
     #[arg(short, long)]
     detach: bool,
     /// Fail after waiting this long, such as 90s. The run continues in the background [default: until tasks have kept
-    /// exiting for 2 minutes].
+    /// exiting for 2 minutes, or no node has been able to take a task for 30 seconds].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     /// Name or ID of a scheduled job.
@@ -76,42 +73,15 @@ fn has_schedule(spec: &ServiceSpec) -> bool {
 /// Starts a run, and waits until it has ended.
 pub(super) async fn run(args: &RunArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let name = &args.service;
+    let wait = WaitArgs { detach: args.detach, quiet: false, timeout: args.timeout };
+    let mut waiter = Waiter::before_writing(wait, &[], client).await?;
+
     let started = client.run_job(name).await?;
     output.line(name)?;
     output.stored(&started.stored);
-    if args.detach {
-        return Ok(ExitCode::SUCCESS);
-    }
 
-    let began = Instant::now();
-    let mut crashes = CrashLoop::default();
-    loop {
-        let job = client.schedule(name).await?;
-        let runs = job.schedule.with_context(|| format!("the schedule of job {name} was removed during the run"))?.runs;
-        let run = runs.iter().find(|run| run.iteration == started.iteration);
-
-        match run.map_or(RunState::Replaced, |run| run.state) {
-            RunState::Running => output.progress("waiting for the run to end"),
-            RunState::Succeeded => break,
-            RunState::Failed => bail!("the run of job {name} failed: see `shoal service logs {name}`"),
-            RunState::Replaced => bail!("a newer run of job {name} replaced this run: see `shoal service ps {name}`"),
-        }
-        if args.timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
-            bail!("the run of job {name} has not ended in time and continues: see `shoal service ps {name}`");
-        }
-        if args.timeout.is_none() {
-            let service = client.service(name).await?;
-            let tasks = client.tasks(&Filters::by("service", name)).await?;
-            if let Some(task) = crashes.observe(Instant::now(), &service, &tasks) {
-                failure::report(name, task, client, output).await;
-                bail!(crash_loop::message(name));
-            }
-        }
-        tokio::time::sleep(INTERVAL).await;
-    }
-
-    output.line("job complete")?;
-    Ok(ExitCode::SUCCESS)
+    waiter.follow(name, name, Write { version: None, run: Some(started.iteration) }, Goal::Run);
+    waiter.finish(output).await
 }
 
 /// Prints the last and the next run of the scheduled jobs among `services`, which were listed with `filters`.

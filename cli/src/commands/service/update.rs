@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use bollard::models::{ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use clap::Parser;
-use shoal_client::Client;
-use shoal_client::options::Filters;
+use shoal_api::progress::Write;
+use shoal_client::{Client, ClientError};
 
 use super::canary::CanaryArgs;
 use super::flags::SharedArgs;
@@ -18,7 +18,7 @@ use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::{self, RollbackArgs, RollingArgs};
 use super::schedule::ScheduleArgs;
 use super::uses::{UseEditArgs, Uses};
-use super::{CompatibilityArgs, Progress, WaitArgs, change, converge_all, force_update, overwritten, ties};
+use super::{CompatibilityArgs, Goal, WaitArgs, Waiter, change, force_update, overwritten, ties, version_of};
 use crate::commands::output::Output;
 
 /// The arguments that can be combined with `--rollback`.
@@ -87,6 +87,7 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     let uses = args.uses.resolve(client).await?;
     removals::check(&args, &uses, client, output).await?;
 
+    let mut waiter = Waiter::before_writing(args.wait, std::slice::from_ref(&args.service), client).await?;
     let is_stuck = is_paused_by_given_up_slot(&args.service, client).await?;
     let service = change(client, output, &args.service, |spec| {
         edit(spec, &args, &uses)?;
@@ -103,7 +104,8 @@ pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut O
     }
 
     let written = client.service(id).await?.spec.unwrap_or_default();
-    let code = converge_all(args.wait, &[id.to_owned()], client, output).await?;
+    waiter.follow_service(&service, Write::version(version_of(&service) + 1), Goal::Change);
+    let code = waiter.finish(output).await?;
     if code == ExitCode::SUCCESS {
         let current = client.service(id).await?.spec.unwrap_or_default();
         overwritten::check(&written, &current, |spec| edit(spec, &args, &uses))?;
@@ -121,8 +123,12 @@ async fn is_paused_by_given_up_slot(name: &str, client: &Client) -> anyhow::Resu
         return Ok(false);
     }
 
-    let tasks = client.tasks(&Filters::by("service", service.id.as_deref().unwrap_or(name))).await?;
-    Ok(Progress::of(&service, &tasks).needs_forced_update)
+    // The previous release cannot say, and --detach must work there.
+    if let Err(ClientError::OldNode(_)) = client.require_current_release().await {
+        return Ok(false);
+    }
+    let current = client.current_progress(&[name.to_owned()]).await?;
+    Ok(current.values().any(|progress| progress.needs_forced_update))
 }
 
 fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow::Result<()> {

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use shoal_compose::{Condition, Dependency};
+
 use crate::commands::output::Output;
+use crate::commands::service::{End, Goal, Watch, progress};
 
 /// Maximum number of rows on a terminal. Rows that have scrolled off the screen could not be redrawn.
 const ROWS_MAX: usize = 20;
@@ -16,6 +19,36 @@ pub(super) struct Row<'a> {
     pub(super) name: &'a str,
     pub(super) text: String,
     pub(super) is_finished: bool,
+}
+
+impl<'a> Row<'a> {
+    pub(super) fn queued(name: &'a str, waits_for: Option<&Dependency>) -> Self {
+        let text = match waits_for {
+            Some(Dependency { service, condition, .. }) => match condition {
+                Condition::Started => format!("waiting for {service} to start"),
+                Condition::Healthy => format!("waiting for {service} to become healthy"),
+                Condition::Completed => format!("waiting for {service} to complete"),
+            },
+            None => "deploying".to_owned(),
+        };
+        Self { name, text, is_finished: false }
+    }
+
+    pub(super) fn deployed(watch: &'a Watch) -> Self {
+        let is_one_shot = watch.goal == Goal::Completion;
+        let canary = watch.canary.as_deref();
+
+        let text = match (&watch.end, &watch.progress) {
+            (Some(End::Failed(_) | End::CrashLoop(_)), _) => "failed".to_owned(),
+            (Some(End::Succeeded), _) if is_one_shot => "completed".to_owned(),
+            (None, Some(latest)) if progress::has_all_tasks(latest) && !is_one_shot => {
+                format!("{}, verifying that tasks are stable", progress::summary(latest, canary))
+            }
+            (_, Some(latest)) => progress::summary(latest, canary),
+            (_, None) => "deploying".to_owned(),
+        };
+        Self { name: &watch.name, text, is_finished: watch.end.is_some() }
+    }
 }
 
 /// The progress display. It redraws a table on a terminal, and otherwise logs the rows that have changed.

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bollard::models::{Network, Secret, Service, ServiceSpec, Task};
+use bollard::models::{Network, Secret, Service, ServiceSpec};
+use shoal_api::progress::Progress;
 use shoal_api::versions::OutdatedFile;
 use shoal_compose::NAMESPACE_LABEL;
 
@@ -22,8 +23,8 @@ pub(super) struct Existing {
     pub(super) equal_secrets: BTreeMap<String, bool>,
     /// The files whose current version a service lacks, after a rollback or an interrupted deployment.
     pub(super) outdated: Vec<OutdatedFile>,
-    /// The tasks of the stack, by service ID.
-    pub(super) tasks: BTreeMap<String, Vec<Task>>,
+    /// The state of the replicas of the stack, by service ID.
+    pub(super) progress: BTreeMap<String, Progress>,
 }
 
 /// An object that belongs to a stack.

@@ -1,14 +1,13 @@
 //! Stops a deployment when another client changes the stack.
 //!
-//! The progress of a service always refers to its current spec. Without this check, a deployment would take another
-//! pipeline's migration for its own, or report success for another pipeline's version.
+//! The node says what becomes of the deployment's own writes. This check also notices changes that leave the tasks
+//! alone, and changes to services that the deployment has not reached yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{bail, ensure};
 use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_client::Client;
-use shoal_cluster::intent::index;
 use shoal_cluster::intent::model::object::DataKind;
 use shoal_compose::{IMAGE_LABEL, Stack};
 
@@ -17,7 +16,7 @@ use super::plan::runs_when_deployed;
 use super::query;
 use super::step::{Change, Step};
 use crate::commands::data::decoded;
-use crate::commands::service::image_of;
+use crate::commands::service::{image_of, version_of};
 
 /// What a deployment expects to find when it next reads a service.
 enum Expected {
@@ -93,8 +92,7 @@ impl Guard {
 /// Returns `true` if the deployment's own write has left the program as it was. For a deploy key, the node keeps the
 /// image of a service that reaches the host.
 fn is_kept(before: &Service, after: &Service) -> bool {
-    let writes = |service: &Service| service.version.as_ref()?.index.map(index::count);
-    let is_only_write = writes(before).zip(writes(after)).is_some_and(|(before, after)| after <= before + 1);
+    let is_only_write = version_of(after) <= version_of(before) + 1;
     is_only_write && before.spec.as_ref().zip(after.spec.as_ref()).is_some_and(|(old, new)| runs_same_program(old, new))
 }
 

@@ -2,50 +2,7 @@
 
 use shoal_compose::{Condition, Dependency};
 
-use crate::commands::service::Progress;
-
-/// The reason why a service will not converge.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// The update is paused, with the node's message.
-    Paused(String),
-    RolledBack,
-    /// The restart policy allows no further attempt.
-    GivenUp,
-    /// A task keeps running, but has not become healthy in time.
-    Overdue,
-    /// The tasks of a replica keep exiting.
-    CrashLoop,
-    /// A task listens only at a loopback address, with the node's message.
-    Unreachable(String),
-    /// A slot starts no task because of its data, with the node's message.
-    DataConflict(String),
-    /// Another client has removed the service.
-    Removed,
-}
-
-/// Returns the final failure of a service. `one_shot` means that other services wait for it to complete.
-pub(super) fn failure(progress: &Progress, one_shot: bool) -> Option<Failure> {
-    // A rollout treats every exit as a failure, even if the task has done its work.
-    if one_shot && progress.has_completed {
-        return None;
-    }
-
-    if let Some(message) = &progress.paused {
-        Some(Failure::Paused(message.clone()))
-    } else if progress.is_rolled_back {
-        Some(Failure::RolledBack)
-    } else if let Some(reason) = &progress.data_conflict {
-        Some(Failure::DataConflict(reason.clone()))
-    } else if !one_shot && let Some(error) = &progress.unreachable {
-        Some(Failure::Unreachable(error.clone()))
-    } else if progress.has_given_up {
-        Some(Failure::GivenUp)
-    } else {
-        // A one-shot service can complete without ever being healthy.
-        (progress.is_too_late && !one_shot).then_some(Failure::Overdue)
-    }
-}
+use crate::commands::service::{Watch, progress};
 
 /// The state of a service that has been deployed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -59,14 +16,14 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    pub(super) fn new(progress: Option<&Progress>, failed: bool) -> Self {
-        let Some(progress) = progress else { return Self { failed, ..Self::default() } };
+    pub(super) fn of(watch: &Watch) -> Self {
+        let Some(latest) = &watch.progress else { return Self::default() };
         Self {
-            started: progress.has_started,
-            healthy: progress.is_healthy() && !failed,
-            completed: progress.has_completed,
-            failing: progress.is_failing(),
-            failed,
+            started: latest.has_started,
+            healthy: progress::has_all_tasks(latest) && !watch.has_failed(),
+            completed: latest.has_completed,
+            failing: watch.is_failing(),
+            failed: watch.has_failed(),
         }
     }
 

@@ -14,7 +14,7 @@ use super::existing::{Existing, Owned, stack_of};
 use super::step::{Change, Step};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
-use crate::commands::service::{Progress, force_update, image_of, is_job, reloads_files};
+use crate::commands::service::{force_update, image_of, is_job, reloads_files};
 
 /// The service label of a job that has not run since a deployment changed one of its secrets or configs.
 pub(super) const RERUN_LABEL: &str = "shoal.stack.rerun";
@@ -363,10 +363,10 @@ fn service(
     }
 
     let id = found.id.clone().unwrap_or_else(|| name.clone());
-    let progress = Progress::of(found, existing.tasks.get(&id).map_or_default(Vec::as_slice));
+    let progress = existing.progress.get(&id);
 
     // A one-shot service is expected to exit, so its exit is neither a failed update nor a reason to run it again.
-    let has_done_its_work = one_shot && progress.has_completed;
+    let has_done_its_work = one_shot && progress.is_some_and(|progress| progress.has_completed);
 
     // After a failed update the image is resolved again, because a rollback has restored the previous image.
     let is_applied = found.update_status.as_ref().is_none_or(is_update_applied) || has_done_its_work;
@@ -380,7 +380,7 @@ fn service(
     }
 
     let files = changed_files(&spec, &id, existing, edited);
-    if progress.needs_forced_update && !has_done_its_work {
+    if progress.is_some_and(|progress| progress.needs_forced_update) && !has_done_its_work {
         differ.push("its last run failed".to_owned());
         force_update(&mut spec);
     } else if runs_when_deployed(&spec) && (is_marked || !files.is_empty()) {

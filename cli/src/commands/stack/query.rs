@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use anyhow::Context;
-use bollard::models::{Network, Secret, Service, Task};
+use bollard::models::{Network, Secret, Service};
 use futures::StreamExt;
 use shoal_client::Client;
 use shoal_client::options::Filters;
@@ -25,9 +25,10 @@ pub(super) async fn existing(name: &StackName, stack: &Stack, client: &Client) -
     let secrets = data(DataKind::Secret, name, &stack.secrets, client).await?;
     let configs = data(DataKind::Config, name, &stack.configs, client).await?;
     let services = relevant_services(name, client).await?;
+    let ids: Vec<String> = services.iter().filter_map(|service| service.id.clone()).collect();
 
     let mut existing = Existing::new(networks(client).await?, secrets, configs, services);
-    existing.tasks = tasks(name.as_str(), client).await?;
+    existing.progress = client.current_progress(&ids).await?;
     existing.outdated = client.outdated_files(name.as_str()).await?;
     for secret in &stack.secrets {
         let found = existing.data(ObjectKind::Secret).get(&secret.name).and_then(|found| found.spec.as_ref());
@@ -50,19 +51,10 @@ fn in_stack(stack: &str) -> Filters {
     Filters::by("label", &format!("{NAMESPACE_LABEL}={stack}"))
 }
 
-/// Fetches the services of a stack with their task counts, by ID.
+/// Fetches the services of a stack, by ID.
 pub(super) async fn states(stack: &str, client: &Client) -> anyhow::Result<BTreeMap<String, Service>> {
-    let services = client.services_with_status(&in_stack(stack)).await?;
+    let services = client.services(&in_stack(stack)).await?;
     Ok(services.into_iter().filter_map(|service| Some((service.id.clone()?, service))).collect())
-}
-
-/// Fetches the tasks of a stack, by service ID.
-pub(super) async fn tasks(stack: &str, client: &Client) -> anyhow::Result<BTreeMap<String, Vec<Task>>> {
-    let mut tasks: BTreeMap<String, Vec<Task>> = BTreeMap::new();
-    for task in client.tasks(&in_stack(stack)).await? {
-        tasks.entry(task.service_id.clone().unwrap_or_default()).or_default().push(task);
-    }
-    Ok(tasks)
 }
 
 /// Fetches all objects of a stack. The result also includes the networks of other stacks.

@@ -1,15 +1,15 @@
 //! `shoal stack rollback` undoes the last deployment of a stack, from the records that the cluster keeps.
 
 use std::process::ExitCode;
-use std::time::Instant;
 
 use clap::Args;
+use shoal_api::progress::Write;
 use shoal_api::versions::{RollbackAction, RollbackStep};
 use shoal_client::Client;
 
 use super::name::StackName;
 use crate::commands::output::Output;
-use crate::commands::service::{INTERRUPTED, WaitArgs, converge, overwritten};
+use crate::commands::service::{Goal, WaitArgs, Waiter, overwritten, version_of};
 use crate::commands::words::ago;
 
 #[derive(Debug, Args)]
@@ -41,26 +41,18 @@ pub(super) async fn run(args: &RollbackArgs, client: &Client, output: &mut Outpu
         return Ok(ExitCode::SUCCESS);
     }
 
+    let names: Vec<String> = plan.steps.iter().filter(|step| step.runs_tasks).map(|step| step.name.clone()).collect();
+    let mut waiter = Waiter::before_writing(args.wait, &names, client).await?;
     output.stored(&client.roll_back_stack(stack, &plan.deployment).await?);
 
     let mut restored = Vec::new();
-    for step in plan.steps.iter().filter(|step| step.runs_tasks) {
-        restored.extend(client.service(&step.name).await?.spec);
+    for name in &names {
+        let service = client.service(name).await?;
+        waiter.follow_service(&service, Write::version(version_of(&service)), Goal::Change);
+        restored.extend(service.spec);
     }
 
-    let started = Instant::now();
-    let mut result = ExitCode::SUCCESS;
-    for step in plan.steps.iter().filter(|step| step.runs_tasks) {
-        let timeout = args.wait.timeout.map(|total| total.saturating_sub(started.elapsed()));
-        let code = converge(WaitArgs { timeout, ..args.wait }, &step.name, client, output).await?;
-        if code != ExitCode::SUCCESS {
-            result = code;
-        }
-        if code == ExitCode::from(INTERRUPTED) {
-            break;
-        }
-    }
-
+    let result = waiter.finish(output).await?;
     if result != ExitCode::SUCCESS {
         output.note("The rollback is stored. Running this command again would undo another deployment.");
         return Ok(result);

@@ -3,41 +3,48 @@
 //! Nothing about a deployment is stored. If it is interrupted, the next deployment plans the remaining steps. See
 //! `docs/internals/rollouts.md#ordered-deployments`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::Duration;
 
+use bollard::models::Service;
+use shoal_api::progress::{Stage, Write, WriteResult};
 use shoal_client::Client;
-use shoal_compose::{Condition, Stack};
+use shoal_compose::{Condition, Dependency, Stack};
+use tokio::time::timeout;
 
-use super::board::Board;
+use super::board::{Board, Row};
 use super::existing::Existing;
 use super::guard::{self, Guard};
-use super::order::{Failure, Readiness, readiness};
+use super::order::{Observed, Readiness, readiness};
 use super::query;
 use super::step::{Change, Step};
-use super::watch::Watch;
 use super::writer::Writer;
 use crate::commands::output::Output;
-use crate::commands::service::{INTERRUPTED, INTERVAL, Progress, WaitArgs, failure};
+use crate::commands::service::{End, Exit, Goal, Next, WaitArgs, Waiter, Watch, version_of};
 
-/// The result of one attempt to deploy the services that are ready.
-enum Advance {
-    Deployed,
-    Nothing,
-    Blocked,
+/// Maximum number of starting tasks of one service that are inspected in one poll.
+const INSPECTED_MAX: usize = 3;
+/// How long to wait for a task's node, which may be down.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A service that has not been deployed yet.
+struct Queued<'a> {
+    step: Step,
+    waits_for: Option<&'a Dependency>,
 }
 
 /// The services of a deployment in progress.
 pub(super) struct Rollout<'a> {
     name: &'a str,
     stack: &'a Stack,
+    existing: &'a Existing,
     wait: WaitArgs,
     client: &'a Client,
-    /// The services of the deployment, keyed by service name.
-    watches: BTreeMap<String, Watch<'a>>,
-    /// The IDs of the tasks that had failed before the deployment.
-    earlier_failures: BTreeSet<String>,
+    /// Keyed by service name.
+    queue: BTreeMap<String, Queued<'a>>,
+    /// The version of each service that the guard has last checked, by ID.
+    checked: BTreeMap<String, u64>,
     guard: Guard,
     board: Board,
 }
@@ -48,209 +55,189 @@ impl<'a> Rollout<'a> {
         steps: Vec<Step>,
         name: &'a str,
         stack: &'a Stack,
-        existing: &Existing,
+        existing: &'a Existing,
         wait: WaitArgs,
         client: &'a Client,
     ) -> Self {
-        let watch = |step: Step| {
-            let one_shot = stack.is_awaited(&step.name, Condition::Completed);
-            (step.name.clone(), Watch::new(step, one_shot))
-        };
-        let failed = existing.tasks.values().flatten().filter(|task| failure::counts_as_failed(task));
-
         Self {
             name,
             stack,
+            existing,
             wait,
             client,
             guard: Guard::new(&steps, existing),
-            watches: steps.into_iter().map(watch).collect(),
-            earlier_failures: failed.filter_map(|task| task.id.clone()).collect(),
+            queue: steps.into_iter().map(|step| (step.name.clone(), Queued { step, waits_for: None })).collect(),
+            checked: BTreeMap::new(),
             board: Board::default(),
         }
     }
 
     /// Runs until all services have converged or failed, the deployment stops, or the user interrupts it.
     pub(super) async fn run(mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<ExitCode> {
-        let result = tokio::select! {
-            result = self.drive(writer, output) => result,
-            _ = tokio::signal::ctrl_c() => Ok(INTERRUPTED.into()),
-        };
+        let mut waiter = Waiter::new(self.wait, &self.existing.progress, self.client);
+        let step = async |waiter: &mut Waiter<'a>, output: &mut Output| self.step(waiter, writer, output).await;
+        let exit = waiter.run(output, step).await;
 
-        output.clear_progress();
-        if !matches!(result, Ok(ExitCode::SUCCESS)) {
-            self.report_remaining(output);
+        match exit {
+            Ok(Exit::Succeeded) => guard::check_contents(self.stack, self.client).await?,
+            Ok(Exit::TimedOut) => {
+                for row in rows(&self.queue, &waiter).iter().filter(|row| !row.is_finished) {
+                    output.note(&format!("service {} has not converged in time, {}", row.name, row.text));
+                }
+            }
+            _ => {}
         }
-        result
+        self.report_remaining(&waiter, output);
+        Ok(exit?.into())
     }
 
-    async fn drive(&mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<ExitCode> {
-        let started = Instant::now();
-        loop {
-            let advance = self.advance(writer, output).await?;
-            if matches!(advance, Advance::Blocked) {
-                return Ok(ExitCode::FAILURE);
-            }
-            if self.watches.values().all(|watch| watch.id.is_some()) {
-                writer.finish(output).await?;
-            }
-
-            if matches!(advance, Advance::Nothing) {
-                if self.wait.timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
-                    self.report_timeout(output);
-                    return Ok(ExitCode::FAILURE);
-                }
-                tokio::time::sleep(INTERVAL).await;
-            }
-
-            self.observe(output).await?;
-            if self.watches.values().any(|watch| self.stops_deployment(watch)) {
-                return Ok(ExitCode::FAILURE);
-            }
-            if self.watches.values().all(|watch| watch.outcome.is_some()) {
-                if self.watches.values().any(Watch::has_failed) {
-                    return Ok(ExitCode::FAILURE);
-                }
-                guard::check_contents(self.stack, self.client).await?;
-                return Ok(ExitCode::SUCCESS);
-            }
-
-            // The services that are about to be pruned may reserve the resources that their successors need.
-            if self.watches.values().filter_map(|watch| watch.progress.as_ref()).any(Progress::lacks_resources) {
-                writer.prune(output).await;
-            }
+    async fn step(
+        &mut self,
+        waiter: &mut Waiter<'_>,
+        writer: &mut Writer<'_>,
+        output: &mut Output,
+    ) -> anyhow::Result<Next> {
+        let is_unchecked = |watch: &Watch| {
+            let version = watch.progress.as_ref().map(|progress| progress.version);
+            !watch.has_failed() && version > self.checked.get(&watch.service).copied()
+        };
+        if waiter.watches.iter().any(is_unchecked) {
+            self.check_services(waiter).await?;
         }
+        if !self.wait.quiet && !waiter.watches.is_empty() {
+            self.board.show(&rows(&self.queue, waiter), output);
+        }
+        if waiter.watches.iter().any(|watch| self.stops_deployment(watch)) {
+            return Ok(Next::Fail);
+        }
+
+        // The services that are about to be pruned may reserve the resources that their successors need.
+        if waiter.watches.iter().filter_map(|watch| watch.progress.as_ref()).any(|it| it.lacks_resources) {
+            writer.prune(output).await;
+        }
+        self.advance(waiter, writer, output).await
     }
 
     /// Deploys each service whose dependencies have met their conditions.
-    async fn advance(&mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<Advance> {
-        let stack = self.stack;
-        let observed = |name: &str| self.watches.get(name).map_or_default(Watch::observed);
-        let mut decisions = Vec::new();
-        for watch in self.watches.values().filter(|watch| watch.step.is_some()) {
-            let dependencies = stack.dependencies.get(&watch.name).map_or_default(Vec::as_slice);
-            decisions.push((watch.name.clone(), readiness(dependencies, observed)));
-        }
-        if decisions.iter().any(|(_, decision)| matches!(decision, Readiness::Blocked(_))) {
-            return Ok(Advance::Blocked);
-        }
-
-        let mut advance = Advance::Nothing;
-        for (name, decision) in decisions {
-            let Some(watch) = self.watches.get_mut(&name) else { continue };
-            match decision {
-                Readiness::Waiting(dependency) | Readiness::Blocked(dependency) => watch.waits_for = Some(dependency),
-                Readiness::Ready { skipped } => {
-                    for dependency in skipped {
-                        output.warning(format!("deploying {name} without {dependency}, which is not required"));
-                    }
-
-                    let Some(step) = watch.step.clone() else { continue };
-                    watch.id = Some(writer.deploy(step.clone(), output).await?);
-                    self.guard.expect(step, &writer.touched);
-                    watch.step = None;
-                    watch.waits_for = None;
-                    advance = Advance::Deployed;
-                }
+    async fn advance(
+        &mut self,
+        waiter: &mut Waiter<'_>,
+        writer: &mut Writer<'_>,
+        output: &mut Output,
+    ) -> anyhow::Result<Next> {
+        for watch in &mut waiter.watches {
+            if !self.queue.is_empty() && self.stack.is_awaited(&watch.name, Condition::Started) {
+                check_starting_tasks(watch, self.client).await;
             }
         }
-        Ok(advance)
+
+        let observed = |name: &str| waiter.watches.iter().find(|watch| watch.name == name).map_or_default(Observed::of);
+        let mut ready = Vec::new();
+        for (name, queued) in &mut self.queue {
+            match readiness(self.stack.dependencies.get(name).map_or_default(Vec::as_slice), observed) {
+                Readiness::Blocked(_) => return Ok(Next::Fail),
+                Readiness::Waiting(dependency) => queued.waits_for = Some(dependency),
+                Readiness::Ready { skipped } => ready.push((queued.step.clone(), skipped)),
+            }
+        }
+
+        let mut services = if ready.is_empty() { BTreeMap::new() } else { self.check_services(waiter).await? };
+        for (step, skipped) in ready {
+            let name = step.name.clone();
+            for dependency in skipped {
+                output.warning(format!("deploying {name} without {dependency}, which is not required"));
+            }
+
+            let id = writer.deploy(step.clone(), output).await?;
+            self.queue.remove(&name);
+            let is_written = !matches!(step.change, Change::Unchanged { .. }) || writer.touched.contains(&name);
+            self.guard.expect(step, &writer.touched);
+
+            let service = match services.remove(&id) {
+                Some(service) if !is_written => service,
+                _ => self.client.service(&id).await?,
+            };
+            self.guard.check(&service)?;
+            self.checked.insert(id.clone(), version_of(&service));
+
+            let is_one_shot = self.stack.is_awaited(&name, Condition::Completed);
+            let goal = if is_one_shot { Goal::Completion } else { Goal::Deployment };
+            waiter.follow(&id, &name, Write::version(version_of(&service)), goal);
+        }
+
+        if !self.queue.is_empty() {
+            return Ok(Next::Continue);
+        }
+        writer.finish(output).await?;
+        Ok(Next::Finish)
     }
 
-    /// Fetches the state of the deployed services, and reports what has changed.
-    async fn observe(&mut self, output: &mut Output) -> anyhow::Result<()> {
+    /// Fails if another client has changed a service. Returns the services by ID.
+    async fn check_services(&mut self, waiter: &Waiter<'_>) -> anyhow::Result<BTreeMap<String, Service>> {
         let services = query::states(self.name, self.client).await?;
-        let tasks = query::tasks(self.name, self.client).await?;
-
-        for service in services.values() {
-            self.guard.check(service)?;
+        for (id, service) in &services {
+            // A rollback changes the spec too, and the result of the write reports it.
+            let watch = waiter.watches.iter().find(|watch| watch.service == *id);
+            let progress = watch.and_then(|watch| watch.progress.as_ref());
+            if !progress.is_some_and(|progress| progress.is_undone || guard::is_rolling_back(service)) {
+                self.guard.check(service)?;
+            }
+            self.checked.insert(id.clone(), version_of(service));
         }
-
-        let has_waiting = self.watches.values().any(|watch| watch.step.is_some());
-        // An application may exit until its database is up, without declaring that dependency.
-        let has_starting = self.watches.values().any(Watch::is_starting);
-        for watch in self.watches.values_mut() {
-            let Some(id) = &watch.id else { continue };
-            let own = tasks.get(id).map_or_default(Vec::as_slice);
-            let service = services.get(id);
-            if let Some(service) = service {
-                watch.canary.observe(service, self.client, output).await?;
-            }
-
-            let mut has_new_outcome = watch.observe(service, own, self.wait.timeout.is_some());
-            if has_starting && !watch.is_starting() {
-                watch.excuse_crashes();
-            }
-            if self.wait.timeout.is_none()
-                && let Some(service) = service
-                && let Some(task) = watch.check_crashes(Instant::now(), service, own)
-            {
-                failure::report(&watch.name, task, self.client, output).await;
-                has_new_outcome = true;
-            }
-            if has_waiting && self.stack.is_awaited(&watch.name, Condition::Started) {
-                watch.check_starting_tasks(self.client).await;
-            }
-
-            if !self.wait.quiet || watch.has_failed() || own.iter().any(failure::is_overdue) {
-                watch.report_task(own, &self.earlier_failures, self.client, output).await;
-            }
-            match watch.failure_message() {
-                Some(message) if has_new_outcome => output.note(&message),
-                None if has_new_outcome && !self.wait.quiet => {
-                    output.line(&format!("verify: Service {} converged", watch.name))?;
-                }
-                _ => {}
-            }
-        }
-
-        if !self.wait.quiet {
-            let rows: Vec<_> = self.watches.values().map(Watch::row).collect();
-            self.board.show(&rows, output);
-        }
-        Ok(())
+        Ok(services)
     }
 
-    /// Returns `true` for a service that has given up, unless the files declare it as optional. Other services may
-    /// need it without saying so, and waiting for them would never end.
-    fn stops_deployment(&self, watch: &Watch<'_>) -> bool {
+    /// Returns `true` for a service that does not work, unless the files declare it as optional. Other services may
+    /// need it without saying so, and waiting for them would never end. After a failed update, it has its old tasks.
+    fn stops_deployment(&self, watch: &Watch) -> bool {
+        use WriteResult::{Paused, Removed, Replaced, RolledBack, Superseded};
+        let is_update_lost =
+            matches!(watch.end, Some(End::Failed(Paused | RolledBack | Replaced | Superseded | Removed)));
+        if !watch.has_failed() || is_update_lost {
+            return false;
+        }
+
         let all = self.stack.dependencies.values().flatten();
         let mut dependents = all.filter(|dependency| dependency.service == watch.name).peekable();
-        let is_optional = dependents.peek().is_some() && dependents.all(|dependency| !dependency.required);
-        let Some(Err(failure)) = &watch.outcome else { return false };
-        match failure {
-            Failure::GivenUp
-            | Failure::Overdue
-            | Failure::CrashLoop
-            | Failure::Unreachable(_)
-            | Failure::DataConflict(_) => !is_optional,
-            Failure::Paused(_) | Failure::RolledBack | Failure::Removed => false,
-        }
-    }
-
-    fn report_timeout(&self, output: &mut Output) {
-        for row in self.watches.values().map(Watch::row).filter(|row| !row.is_finished) {
-            output.note(&format!("service {} has not converged in time, {}", row.name, row.text));
-        }
+        dependents.peek().is_none() || dependents.any(|dependency| dependency.required)
     }
 
     /// Says which services were not deployed, and which are still changing.
-    fn report_remaining(&self, output: &mut Output) {
-        let names = |keep: &dyn Fn(&Watch<'_>) -> bool| {
-            let watches = self.watches.values().filter(|watch| keep(watch));
-            watches.map(|watch| watch.name.as_str()).collect::<Vec<_>>().join(", ")
-        };
-
-        let is_change = |step: &Step| !matches!(step.change, Change::Unchanged { .. });
-        let undeployed = names(&|watch| watch.step.as_ref().is_some_and(is_change));
+    fn report_remaining(&self, waiter: &Waiter<'_>, output: &mut Output) {
+        let changes = self.queue.iter().filter(|(_, queued)| !matches!(queued.step.change, Change::Unchanged { .. }));
+        let undeployed: Vec<&str> = changes.map(|(name, _)| name.as_str()).collect();
         if !undeployed.is_empty() {
-            output.note(&format!("Not deployed: {undeployed}. Run the same command again to continue."));
+            output.note(&format!("Not deployed: {}. Run the same command again to continue.", undeployed.join(", ")));
         }
 
-        let changing = names(&|watch| watch.id.is_some() && watch.outcome.is_none());
+        let unfinished = waiter.watches.iter().filter(|watch| watch.end.is_none());
+        let changing = unfinished.map(|watch| watch.name.as_str()).collect::<Vec<_>>().join(", ");
         if !changing.is_empty() {
             let stack = self.name;
             output.note(&format!("Continuing in the background: {changing}. Run `shoal stack ps {stack}` to check."));
+        }
+    }
+}
+
+fn rows<'a>(queue: &'a BTreeMap<String, Queued<'_>>, waiter: &'a Waiter<'_>) -> Vec<Row<'a>> {
+    let queued = queue.iter().map(|(name, queued)| Row::queued(name, queued.waits_for));
+    let mut rows: Vec<Row<'_>> = queued.chain(waiter.watches.iter().map(Row::deployed)).collect();
+    rows.sort_by_key(|row| row.name);
+    rows
+}
+
+/// Counts a service as started if a task that is not healthy yet runs its command, which only the task's node knows.
+/// Peers may become healthy only after the services that depend on them have been deployed.
+async fn check_starting_tasks(watch: &mut Watch, client: &Client) {
+    let Some(progress) = watch.progress.as_mut().filter(|it| !it.has_started && !it.is_undone) else { return };
+    let starting = progress.slots.iter().filter(|slot| matches!(slot.stage, Stage::Starting | Stage::Overdue));
+
+    for id in starting.filter_map(|slot| slot.task.as_ref()).take(INSPECTED_MAX) {
+        if let Ok(Ok(container)) = timeout(INSPECT_TIMEOUT, client.container(id)).await
+            && container.state.running == Some(true)
+        {
+            progress.has_started = true;
+            return;
         }
     }
 }

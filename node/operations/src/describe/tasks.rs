@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use shoal_api::services::{NODE_DOWN, TaskCondition};
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
-use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::symptoms::Symptom;
 use shoal_cluster::reports::task::{End, TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
@@ -55,25 +54,7 @@ pub fn condition_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
     if task.report.is_overdue() {
         return Some(TaskCondition::Overdue);
     }
-    if task.report.state == TaskState::Running {
-        return proof_of(views, task);
-    }
     attempts::end_of(views, &task.report).map(|_| TaskCondition::GivenUp)
-}
-
-/// Says whether the version of a running task has worked, if the service's `UpdateStatus` suggests the opposite.
-fn proof_of(views: &Views, task: &TaskView) -> Option<TaskCondition> {
-    let report = &task.report;
-    let service = views.service(&report.service)?;
-    let verdict = views.verdict(&service.id);
-    if views.has_worked(&service.id) {
-        return verdict.is_open().then_some(TaskCondition::Proven);
-    }
-    if verdict != Verdict::Completed || report.revision != service.revision {
-        return None;
-    }
-
-    Some(if is_unreachable(views, task) { TaskCondition::Unreachable } else { TaskCondition::Unproven })
 }
 
 /// Returns `true` if a running task has listened only at a loopback address for too long.

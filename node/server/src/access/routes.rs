@@ -68,6 +68,7 @@ const READ: &[&str] = &[
     "GET /shoal/backups",
     "GET /shoal/dashboard/port-forward",
     "POST /shoal/dashboard",
+    "POST /shoal/progress",
     "POST /shoal/validate",
 ];
 

@@ -30,7 +30,9 @@ pub(super) async fn wait(state: &ApiState, path: &str, params: &Params) {
 }
 
 fn shows_tasks(path: &str, params: &Params) -> bool {
-    path.split('/').nth(1) == Some("tasks") || (path == "/services" && params.switch("status"))
+    path.split('/').nth(1) == Some("tasks")
+        || path == "/shoal/progress"
+        || (path == "/services" && params.switch("status"))
 }
 
 async fn wait_for_tasks(mut views: watch::Receiver<Arc<Views>>, view_refresh: &ViewRefresh) {

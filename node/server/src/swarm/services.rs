@@ -110,7 +110,7 @@ pub(crate) async fn inspect(
 
     let inspected = Inspected {
         service: DockerService {
-            // The shoal CLI reads this field when it waits for a job.
+            // The client of 0.5.0 reads this field when it waits for a job.
             service_status: service.spec.mode.is_job().then(|| status(&views, service)),
             ..shown(&views, &VirtualAddresses::of(&views, &[service]), service, params.switch("insertDefaults"))
         },

@@ -41,7 +41,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
         }
         Method::HEAD => false,
         _ if collection == "preview" || (collection, last) == ("stacks", "validate") => false,
-        _ => !matches!(last, "wait" | "resize") && !matches!(path, "blobs" | "validate"),
+        _ => !matches!(last, "wait" | "resize") && !matches!(path, "blobs" | "progress" | "validate"),
     };
     if !is_recorded {
         return None;
