@@ -137,7 +137,7 @@ impl<'s, 'a> Survey<'s, 'a> {
 
         // The tasks of another version say nothing about the write.
         let is_own = self.fate == Fate::InForce && !outcome.verdict.is_back();
-        let has_run = completed > 0 || slots.iter().any(Slot::has_started);
+        let has_run = completed > 0 || slots.iter().any(|slot| slot.has_started(status));
         let has_completed = if kind == Kind::Job {
             slots.is_empty() && completed > 0
         } else {

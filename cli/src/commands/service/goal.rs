@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_api::progress::{Progress, WriteResult};
+use shoal_api::progress::{Progress, Stage, WriteResult};
 
 /// Without `--timeout`, a command waits this long for a blocked replica, for example until a node has rebooted.
 const BLOCKED_MAX: Duration = Duration::from_secs(30);
@@ -47,6 +47,8 @@ impl Goal {
             // A one-shot service can complete without ever being healthy or reachable.
             R::Succeeded | R::Incomplete | R::Overdue | R::Unreachable if is_one_shot => Choice::Wait,
             R::Incomplete | R::NeedsPromotion if matches!(self, Self::Contents(_)) => Choice::Fail,
+            // The failure action `continue` ends an update even if it has replaced no task.
+            R::Incomplete if progress.count(Stage::Running) + progress.completed == 0 => Choice::Fail,
             R::Succeeded | R::Superseded | R::Incomplete => Choice::Verify,
             R::NeedsPromotion => Choice::Wait,
             R::Blocked => Choice::FailAfter(BLOCKED_MAX),
@@ -109,6 +111,10 @@ impl Goal {
                  to check them.",
                 progress.left_out.as_deref().unwrap_or("their successors did not start")
             ),
+            (R::Incomplete, _) => format!(
+                "no task of service {name} runs the new version, so its old tasks stay. Run `shoal service ps {name}` \
+                 to see why."
+            ),
             (R::Replaced, Self::Run) => {
                 format!("a newer run of job {name} replaced this run: see `shoal service ps {name}`")
             }
@@ -116,7 +122,7 @@ impl Goal {
                 "service {name}: another update replaced this update. Run `shoal service history {name}` to see it."
             ),
             (R::Removed, _) => format!("another command has removed service {name} in the meantime"),
-            (R::Running | R::Monitoring | R::Succeeded | R::NeedsPromotion | R::Incomplete, _) => {
+            (R::Running | R::Monitoring | R::Succeeded | R::NeedsPromotion, _) => {
                 unreachable!("no command fails with this result")
             }
         }

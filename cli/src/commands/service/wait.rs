@@ -210,7 +210,15 @@ impl<'a> Waiter<'a> {
         let mut has_starting = false;
         for watch in &mut self.watches {
             let latest = response.services.remove(&watch.service);
-            watch.progress = Some(latest.with_context(|| format!("the node has omitted service {}", watch.name))?);
+            let mut latest = latest.with_context(|| format!("the node has omitted service {}", watch.name))?;
+            // Behind a load balancer, the node may not have a new service yet. This request asks the other managers.
+            if latest.result == WriteResult::Removed
+                && !watch.has_failed()
+                && self.client.service(&watch.service).await.is_ok()
+            {
+                latest.result = WriteResult::Running;
+            }
+            watch.progress = Some(latest);
             has_starting |= watch.is_starting();
         }
         self.fetch_canaries().await?;

@@ -193,7 +193,10 @@ impl<'a> Rollout<'a> {
         use WriteResult::{Paused, Removed, Replaced, RolledBack, Superseded};
         let is_update_lost =
             matches!(watch.end, Some(End::Failed(Paused | RolledBack | Replaced | Superseded | Removed)));
-        if !watch.has_failed() || is_update_lost {
+        // A service that only lacks some replicas can serve the others.
+        let is_short = watch.end == Some(End::Failed(WriteResult::Blocked))
+            && watch.progress.iter().flat_map(|progress| &progress.slots).any(|slot| slot.is_served);
+        if !watch.has_failed() || is_update_lost || is_short {
             return false;
         }
 

@@ -74,8 +74,10 @@ impl<'s, 'a> Slot<'s, 'a> {
         self.stage != Stage::Completed && needed.is_some_and(|needed| needed.report.id == task.report.id)
     }
 
-    pub(super) fn has_started(&self) -> bool {
-        self.stage == Stage::Running || self.exit.is_some_and(|task| task.report.may_have_run())
+    /// In a paused update, the running task can have the earlier version.
+    pub(super) fn has_started(&self, service: &ServiceStatus<'_>) -> bool {
+        self.running().is_some_and(|task| service.is_current(task))
+            || self.exit.is_some_and(|task| task.report.may_have_run())
     }
 
     /// A task that is taken for a server has completed too, because only the client knows that it should exit.
@@ -129,7 +131,7 @@ fn is_blocked(service: &ServiceStatus<'_>, slot: &SlotStatus<'_>, may_get_room: 
             !views.tasks.iter().any(|task| Some(task.node) == slot.node && is_leaving(views, task))
         }
         Some(Cause::Agent(wait)) => matches!(wait, Wait::VolumeElsewhere | Wait::NoMajority | Wait::Key),
-        Some(Cause::NoNode(_) | Cause::HostPath(_)) => true,
+        Some(Cause::NoNode(_) | Cause::HostPath(_) | Cause::Failover(_)) => true,
         _ => false,
     }
 }

@@ -196,6 +196,20 @@ fn global_update_names_the_nodes_that_it_leaves_out() {
     }
 }
 
+/// `stack deploy` would otherwise deploy a dependent service against the old version.
+#[test]
+fn old_tasks_of_a_paused_update_do_not_count_as_started() {
+    let mut world = World::new();
+    let write = world.update(|spec| release(spec, BROKEN));
+    let service = world.service();
+
+    // Only the old task of the second slot remains, as if the new task had never got a process.
+    let mut views = (*world.0.views()).clone();
+    views.tasks.to_mut().retain(|task| task.report.revision != service.revision);
+    let progress = shoal_operations::progress::of(&views, &service, write, 0);
+    assert_eq!((progress.result, progress.has_started), (R::Paused, false));
+}
+
 #[test]
 fn only_a_global_job_needs_a_node() {
     for (mode, expected) in [(Mode::Global, R::Succeeded), (Mode::GlobalJob, R::Blocked)] {

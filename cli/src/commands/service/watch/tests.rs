@@ -116,6 +116,17 @@ fn monitor_period_begins_when_a_new_task_runs() {
 fn time_of_a_blocked_replica_begins_again_after_any_progress() {
     let respond = |second| progress(if second == 20 { WriteResult::Running } else { WriteResult::Blocked }, "task");
     assert_eq!(Wait::default().end(&Goal::Change, respond), Some((51, End::Failed(WriteResult::Blocked))));
+
+    let excused = Wait { excused_until: 100, ..Wait::default() };
+    assert_eq!(excused.end(&Goal::Change, respond), Some((129, End::Failed(WriteResult::Blocked))));
+}
+
+#[test]
+fn update_that_has_replaced_no_task_is_a_failure() {
+    let mut outdated = progress(WriteResult::Incomplete, "task");
+    outdated.slots[0].stage = Stage::Outdated;
+    assert_eq!(Wait::default().end(&Goal::Change, |_| outdated.clone()), Some((0, End::Failed(outdated.result))));
+    assert!(Goal::Change.failure_message("web", &outdated).contains("no task of service web"));
 }
 
 /// Returns the second at which a wait ends, if tasks exit at these seconds and in these slots.
