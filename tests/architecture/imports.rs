@@ -140,8 +140,8 @@ const OPERATIONS_LAYERS: &[&str] = &[
     "drain",
     "volumes",
     "backups",
-    "symptoms",
     "problems",
+    "symptoms",
     "alerts",
 ];
 
