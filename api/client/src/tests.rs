@@ -82,6 +82,12 @@ async fn port_address_is_not_sent_to_a_node_that_may_ignore_it() {
 }
 
 #[tokio::test]
+async fn old_node_is_named() {
+    let client = responding(200, r#"{"Name":"one","DockerRootDir":"/","Swarm":{}}"#);
+    assert_matches!(client.require_current_release().await, Err(ClientError::OldNode(name)) if name == "one");
+}
+
+#[tokio::test]
 async fn missing_endpoint_is_not_a_missing_object() {
     let client = responding(404, r#"{"message":"page not found","code":"no-such-endpoint"}"#);
     let error = client.outdated_files("shop").await.unwrap_err();
