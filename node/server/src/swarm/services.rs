@@ -24,8 +24,8 @@ use shoal_operations::access::{Permissions, check_api_label};
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::describe::rollouts::{canary_warning, still_paused, unproven_target_warning};
 use shoal_operations::describe::{self, jobs};
-use shoal_operations::status::ServiceStatus;
 use shoal_operations::status::rollouts::update_status;
+use shoal_operations::status::{Cause, ServiceStatus};
 use shoal_operations::volumes::VolumeAccess;
 use shoal_sys::random::random;
 
@@ -372,8 +372,10 @@ fn status(views: &Views, service: &Service) -> ServiceServiceStatus {
     } else {
         u64::from(service.spec.runners())
     };
+    // Scripts compare the counts right after a deployment, whose tasks may have exited until their database was up.
+    let unproven = status.missing().filter(|slot| matches!(slot.cause(), Some(Cause::CrashLoop(_)))).count();
     ServiceServiceStatus {
-        running_tasks: Some(status.working()),
+        running_tasks: Some(status.working() + unproven as u64),
         desired_tasks: Some(desired),
         completed_tasks: Some(status.finished()),
     }

@@ -85,6 +85,19 @@ async fn list_says_that_it_leaves_out_pending_tasks() {
 }
 
 #[tokio::test]
+async fn task_after_a_crash_loop_runs_for_docker_but_does_not_work_yet() {
+    let mut views = views();
+    let since_ms = shoal_api::timestamp::now_ms();
+    views.tasks[1].report.since_ms = since_ms;
+    views.attempts.insert((WEB, 1), Attempts { ended: 3, in_a_row: 3, since_ms, ..Attempts::default() });
+    let cluster = TestCluster::with(views);
+
+    let (_, services) = ask(&cluster, Method::GET, "/services?status=true", "").await;
+    assert_eq!(services[1]["ServiceStatus"]["RunningTasks"], 2);
+    assert_eq!(ask(&cluster, Method::GET, "/shoal/status", "").await.1["tasks_running"], 1);
+}
+
+#[tokio::test]
 async fn isolated_node_suggests_a_new_seed() {
     let warnings =
         async |views| ask(&TestCluster::with(views), Method::GET, "/shoal/status", "").await.1["warnings"].clone();
