@@ -61,14 +61,14 @@ pub(super) async fn states(stack: &str, client: &Client) -> anyhow::Result<BTree
 pub(super) async fn objects_of(name: &StackName, client: &Client) -> anyhow::Result<Existing> {
     let secrets = data(DataKind::Secret, name, &[], client).await?;
     let configs = data(DataKind::Config, name, &[], client).await?;
-    let services = client.services_with_status(&in_stack(name.as_str())).await?;
+    let services = client.services(&in_stack(name.as_str())).await?;
     Ok(Existing::new(networks(client).await?, secrets, configs, services))
 }
 
 /// Fetches the services of the stack, and the services whose name the stack could claim.
 async fn relevant_services(name: &StackName, client: &Client) -> anyhow::Result<Vec<Service>> {
-    let mut found = client.services_with_status(&in_stack(name.as_str())).await?;
-    found.extend(client.services_with_status(&Filters::by("name", &format!("{name}_"))).await?);
+    let mut found = client.services(&in_stack(name.as_str())).await?;
+    found.extend(client.services(&Filters::by("name", &format!("{name}_"))).await?);
     Ok(found)
 }
 

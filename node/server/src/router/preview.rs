@@ -29,12 +29,8 @@ use crate::monitoring::audit;
 use crate::state::ApiState;
 use crate::swarm::stacks;
 
-/// The maximum number of copies at a time. Each needs as much memory as the node's own state.
-const COPIES_MAX: usize = 4;
 /// How long a preview waits for one of the other previews to end.
 const WAIT_MAX: Duration = Duration::from_mins(2);
-
-static COPIES: Semaphore = Semaphore::const_new(COPIES_MAX);
 
 /// One client's copy of the state, with the routes that work on it.
 pub(crate) struct PreviewApi {
@@ -48,12 +44,16 @@ pub(crate) struct PreviewApi {
 }
 
 impl PreviewApi {
-    pub(crate) async fn open(node: ApiState, opening: &Extensions) -> Result<Arc<Self>, ApiError> {
+    /// Waits for one of the `permits`, because each copy needs as much memory as the node's own state.
+    pub(crate) async fn open(
+        node: ApiState,
+        opening: &Extensions,
+        permits: &'static Semaphore,
+    ) -> Result<Arc<Self>, ApiError> {
         node.cluster.check_manager()?;
-        let Ok(Ok(permit)) = timeout(WAIT_MAX, COPIES.acquire()).await else {
-            return Err(ApiError::Busy(format!(
-                "this node is checking {COPIES_MAX} other changes, which is the limit: try again, or use another manager"
-            )));
+        let Ok(Ok(permit)) = timeout(WAIT_MAX, permits.acquire()).await else {
+            let advice = "this node is checking too many other changes: try again, or use another manager";
+            return Err(ApiError::Busy(advice.to_owned()));
         };
 
         let mut client = Extensions::new();

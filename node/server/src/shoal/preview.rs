@@ -17,6 +17,7 @@ use shoal_api::preview::{CanaryWait, Preview, ServiceChange, TaskEffect};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::service::Service;
 use shoal_operations::cluster::ClusterAccess;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
@@ -36,11 +37,15 @@ const IDLE_MAX: Duration = Duration::from_mins(1);
 /// The longest life of a copy. Each service of a deployment may have to wait for a registry.
 const LIFETIME_MAX: Duration = Duration::from_mins(30);
 
+static CONNECTIONS: Semaphore = Semaphore::const_new(4);
+/// Single requests have their own limit, so that slow deployments cannot hold up the dialog for a rollback.
+static SINGLE_REQUESTS: Semaphore = Semaphore::const_new(2);
+
 /// `POST /shoal/preview`: upgrades the connection to one whose HTTP requests all go to the same new copy.
 pub(crate) async fn connect(State(node): State<ApiState>, mut request: Request) -> Result<Response, ApiError> {
     let upgrade = require_upgrade(&mut request)?;
     let (head, _) = request.into_parts();
-    let api = PreviewApi::open(node, &head.extensions).await?;
+    let api = PreviewApi::open(node, &head.extensions, &CONNECTIONS).await?;
 
     trace::spawn(timeout(LIFETIME_MAX, serve(upgrade, api.router())));
     Ok((StatusCode::SWITCHING_PROTOCOLS, [(header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")]).into_response())
@@ -67,7 +72,7 @@ pub(crate) async fn one_request(State(node): State<ApiState>, request: Request) 
     head.uri = real.and_then(|path| path.parse().ok()).ok_or(ApiError::NoSuchPath)?;
     let params = Params::of(&head.uri);
 
-    let api = PreviewApi::open(node, &head.extensions).await?;
+    let api = PreviewApi::open(node, &head.extensions, &SINGLE_REQUESTS).await?;
     let before = api.cluster.views();
     let response = api.handle(Request::from_parts(head, body)).await;
     if !response.status().is_success() {
