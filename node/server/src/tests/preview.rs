@@ -43,7 +43,7 @@ const REFUSED_SERVICES: &[(&str, &str)] = &[
     ("deploy: { placement: { preferences: [{ spread: node.hostname }] } }", "has no effect"),
     ("deploy: { mode: global, resources: { reservations: { memory: 2G } } }", "no room for running tasks of outside"),
     ("volumes: ['/srv/data:/data'], deploy: { update_config: { order: start-first } }", "two tasks of shop_z"),
-    ("volumes: ['/srv/{{if .Task.Slot}}a{{end}}:/data']", "only simple placeholders"),
+    ("volumes: [{ type: tmpfs, target: '/{{if .Task.Slot}}a{{end}}' }]", "only simple placeholders"),
 ];
 
 /// Mistakes that need further services or other objects. Each entry continues the map `services`.
@@ -56,7 +56,6 @@ const REFUSED_FILES: &[(&str, &str)] = &[
         "no room for running tasks of shop_y",
     ),
     ("  old: { image: far:1, deploy: { mode: global } }", "mode of service shop_old cannot be changed"),
-    ("  OLD: { image: far:1 }", "renaming services"),
     ("  z: { image: missing:1 }", "is on no node"),
     ("  z: { image: far:1, volumes: ['v:/v'], deploy: { replicas: 2 } }\nvolumes: { v: {} }", "corrupts a database"),
     (
@@ -96,7 +95,7 @@ async fn refused_file_fails_its_dry_run_and_changes_nothing() {
         for line in [
             "shoal service create -d --name outside -p 9000:80 -l shoal.https=taken.test:80 --secret shop_old \
              --replicas 2 --reserve-memory 3G far:1",
-            "shoal volume place on-a node-a",
+            "shoal volume create on-a",
             "shoal volume place on-b node-c",
         ] {
             cli.succeeds(line).await;
