@@ -19,12 +19,14 @@ const WORKERS: usize = 12;
 fn cases() -> Vec<Case> {
     use Command::{Config, Create, Deploy, Job, Promote, Restart, Rollback, Run, Scale, Secret, StackRollback, Update};
 
-    let all = &[Create, Update, Scale, Restart, Rollback, Promote, Job, Run, Secret, Config, Deploy, StackRollback];
+    let all = &[Promote, Create, Update, Scale, Restart, Rollback, Job, Run, Secret, Config, Deploy, StackRollback];
+    // A service that has never had a node has no canary to promote.
+    let without_node = &all[1..];
     let table: [(Outcome, &[Command]); 10] = [
-        (Outcome::Blocked, all),
+        (Outcome::Blocked, without_node),
         (Outcome::Unreachable, &[Create, Deploy]),
         (Outcome::Succeeded, all),
-        (Outcome::Removed, all),
+        (Outcome::Removed, without_node),
         (Outcome::Paused, &[Update, Restart, Rollback, Promote, Secret, Config, Deploy, StackRollback]),
         (Outcome::RolledBack, &[Update, Restart, Promote, Secret, Deploy]),
         (Outcome::GivenUp, &[Create, Scale, Job, Run, Deploy]),

@@ -16,7 +16,7 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::canary::Phase as CanaryPhase;
 use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 use shoal_cluster::intent::model::service::{Mode, Service};
-use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::reports::task::{End, TaskState};
 use shoal_cluster::view::TaskView;
 
 use self::decision::{Facts, Phase};
@@ -57,6 +57,7 @@ pub fn of(views: &Views, service: &Service, write: Write, now_ms: u64) -> Progre
 /// The slots and the tasks of a service, from the point of view of one write.
 struct Survey<'s, 'a> {
     status: &'s ServiceStatus<'a>,
+    write: Write,
     fate: Fate,
     phase: Phase,
     slots: Vec<Slot<'s, 'a>>,
@@ -101,7 +102,7 @@ impl<'s, 'a> Survey<'s, 'a> {
         }
 
         let fate = write.version.map_or(Fate::InForce, |version| Fate::of(service, version));
-        Self { status, fate, phase, slots, left_out, to_stop }
+        Self { status, write, fate, phase, slots, left_out, to_stop }
     }
 
     fn result(&self) -> WriteResult {
@@ -189,11 +190,19 @@ impl<'s, 'a> Survey<'s, 'a> {
     }
 
     fn failure(&self, result: WriteResult) -> Option<TaskFailure> {
-        let views = self.status.views;
-        let is_stopped = result == WriteResult::Paused || self.fate == Fate::RolledBack;
-        let cause = views.rollouts.get(&self.status.service.id).and_then(|rollout| views.task(&rollout.task?));
+        let ServiceStatus { views, service, .. } = *self.status;
+        let cause = if result == WriteResult::Paused {
+            views.rollouts.get(&service.id).and_then(|rollout| views.task(&rollout.task?))
+        } else if self.fate == Fate::RolledBack {
+            // The verdict names the task only until the rollback has completed.
+            let revision = self.write.version.and_then(|it| fate::entry_of(service, it)).map(|own| own.revision);
+            let mut own = views.tasks_of(&service.id).iter().filter(|task| Some(task.report.revision) == revision);
+            own.find(|task| task.report.outcome() == TaskState::Failed || task.report.end() == Some(End::Unhealthy))
+        } else {
+            None
+        };
 
-        let task = if is_stopped && cause.is_some() { cause } else { self.slots.iter().find_map(Slot::failed_task) };
+        let task = cause.or_else(|| self.slots.iter().find_map(Slot::failed_task));
         task.map(|task| slots::describe_failure(views, task))
     }
 

@@ -1,7 +1,7 @@
 //! Finds out from a service's history whether the tasks of one of its versions are still the target.
 
 use shoal_cluster::intent::model::canary::CANARY_LABEL;
-use shoal_cluster::intent::model::history::Ended;
+use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::Service;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,15 +18,20 @@ pub(super) enum Fate {
     RolledBack,
 }
 
+/// Returns the entry of the history that stands for a version. The history merges consecutive writes with the same
+/// tasks into the last of them.
+pub(super) fn entry_of(service: &Service, version: u64) -> Option<&Kept> {
+    service.history.iter().filter(|kept| kept.version >= version).min_by_key(|kept| kept.version)
+}
+
 impl Fate {
     pub(super) fn of(service: &Service, version: u64) -> Self {
         if version > service.version {
             return Self::NotReceived;
         }
 
-        // The history merges consecutive writes with the same tasks into the last of them.
-        let own = service.history.iter().filter(|kept| kept.version >= version).min_by_key(|kept| kept.version);
-        let Some(own) = own.filter(|own| own.revision != service.spec_revision()) else { return Self::InForce };
+        let own = entry_of(service, version).filter(|own| own.revision != service.spec_revision());
+        let Some(own) = own else { return Self::InForce };
 
         // `own.ended` is not enough, because merging keeps the better of two ends.
         let mut earlier = service.history.iter().filter(|kept| kept.version < version);

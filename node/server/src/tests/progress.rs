@@ -130,10 +130,13 @@ fn room_that_a_job_holds_blocks_nothing() {
         let mut world = World::with_service(|spec| {
             spec.mode = mode;
             spec.task.restart.condition = RestartCondition::OnFailure;
-            spec.reserved.nano_cpus = 2_000_000_000;
+            spec.reserved.nano_cpus = 100_000_000;
         });
 
-        let spec = ServiceSpec { name: Name::new("late").unwrap(), mode: Mode::Replicated, ..world.service().spec };
+        // Each of the two nodes has room for one replica.
+        let name = Name::new("late").unwrap();
+        let mut spec = ServiceSpec { name, mode: Mode::Replicated, replicas: 3, ..world.service().spec };
+        spec.reserved.nano_cpus = 1_500_000_000;
         world.0.apply(Command::CreateService(spec)).unwrap();
         let progress = World(world.0, "late").progress(Write::version(1));
         assert_eq!((progress.result, progress.lacks_resources), (expected, true), "{mode:?}");
