@@ -8,56 +8,48 @@ use crate::address::Address;
 use crate::assets;
 use crate::pages::{Content, Context};
 
-/// The name, the path and the keyboard shortcut of a section. The shortcut follows the key `g`.
-type Entry = (&'static str, &'static str, char);
+/// The name, the path and the keyboard shortcut of a section, and the route of the API without which its page fails.
+/// The shortcut follows the key `g`.
+type Entry = (&'static str, &'static str, char, Option<&'static str>);
 
 /// The groups of the menu, each with its title.
 const GROUPS: [(&str, &[Entry]); 5] = [
-    ("", &[("Overview", "/", 'o'), ("Search", "/search", 'f')]),
-    ("Workloads", &[("Services", "/services", 's'), ("Jobs", "/jobs", 'j'), ("Containers", "/containers", 'd')]),
+    ("", &[("Overview", "/", 'o', None), ("Search", "/search", 'f', None)]),
+    (
+        "Workloads",
+        &[("Services", "/services", 's', None), ("Jobs", "/jobs", 'j', None), ("Containers", "/containers", 'd', None)],
+    ),
     (
         "Monitoring",
         &[
-            ("Logs", "/logs", 'l'),
-            ("Requests", "/requests", 'r'),
-            ("Alerts", "/alerts", 'b'),
-            ("History", "/history", 'p'),
-            ("Events", "/events", 'e'),
+            ("Logs", "/logs", 'l', None),
+            ("Requests", "/requests", 'r', None),
+            ("Alerts", "/alerts", 'b', Some("/shoal/alerts")),
+            ("History", "/history", 'p', None),
+            ("Events", "/events", 'e', Some("/events")),
         ],
     ),
     (
         "Cluster",
         &[
-            ("Nodes", "/nodes", 'n'),
-            ("What if", "/what-if", 'w'),
-            ("Conflicts", "/conflicts", 'c'),
-            ("Access", "/access", 'u'),
-            ("Audit", "/audit", 'a'),
+            ("Nodes", "/nodes", 'n', None),
+            ("What if", "/what-if", 'w', None),
+            ("Conflicts", "/conflicts", 'c', Some("/shoal/conflicts")),
+            ("Access", "/access", 'u', Some("/shoal/access")),
+            ("Audit", "/audit", 'a', None),
         ],
     ),
     (
         "Resources",
         &[
-            ("Images", "/images", 'i'),
-            ("Volumes", "/volumes", 'v'),
-            ("Networks", "/networks", 't'),
-            ("Secrets & configs", "/secrets", 'k'),
-            ("Certificates", "/certificates", 'h'),
+            ("Images", "/images", 'i', None),
+            ("Volumes", "/volumes", 'v', None),
+            ("Networks", "/networks", 't', None),
+            ("Secrets & configs", "/secrets", 'k', None),
+            ("Certificates", "/certificates", 'h', Some("/shoal/certificates")),
         ],
     ),
 ];
-
-/// Returns the route of the API without which a section has nothing to show.
-fn route_of(section_path: &str) -> Option<&'static str> {
-    match section_path {
-        "/access" => Some("/shoal/access"),
-        "/alerts" => Some("/shoal/alerts"),
-        "/certificates" => Some("/shoal/certificates"),
-        "/conflicts" => Some("/shoal/conflicts"),
-        "/events" => Some("/events"),
-        _ => None,
-    }
-}
 
 #[derive(Template)]
 #[template(path = "document.html")]
@@ -97,15 +89,14 @@ fn entries() -> impl Iterator<Item = &'static Entry> {
 /// Returns `true` for the page of a section, and for the pages below it.
 pub(crate) fn is_in_section(address: &Address) -> bool {
     let first = address.segments().first().copied().unwrap_or_default();
-    entries().any(|(_, path, _)| path.strip_prefix('/') == Some(first))
+    entries().any(|(_, path, ..)| path.strip_prefix('/') == Some(first))
 }
 
 /// Renders the navigation and the content.
 pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
     let snapshot = context.snapshot;
-    let is_allowed =
-        |entry: &&Entry| route_of(entry.1).is_none_or(|route| context.backend.may_get(context.login, route));
-    let section = |&(name, path, key): &Entry| {
+    let is_allowed = |(.., route): &&Entry| route.is_none_or(|route| context.backend.may_get(context.login, route));
+    let section = |&(name, path, key, _): &Entry| {
         let count = match name {
             "Overview" => snapshot.problems.len(),
             "Conflicts" => snapshot.conflicts,
@@ -188,7 +179,7 @@ mod tests {
     fn every_section_has_its_own_icon() {
         let page = Document { title: "", version: "", is_live: false, retries: false, body: "" }.to_string();
 
-        for (name, _, key) in entries() {
+        for (name, _, key, _) in entries() {
             assert!(page.contains(&format!(r#"<symbol id="icon-{key}""#)), "{name} has no icon");
             assert_eq!(entries().filter(|section| section.2 == *key).count(), 1, "{name} shares its key");
         }
