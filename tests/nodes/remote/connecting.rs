@@ -79,17 +79,16 @@ pub(crate) fn hosts_are_reached_or_explained(machines: &mut Machines) -> Result<
 
 fn tunnel_carries_updates_and_actions(machines: &Machines) -> Result<()> {
     // The stream ends together with the tunnel.
-    let script = r#"browse $origin/live/services >updates 2>&1 &
+    let script = r#"browse $origin/live/nodes >updates 2>&1 &
         until grep -qs 'event: page' updates; do sleep 0.1; done
-        shoal -H two service create --detach --no-resolve-image --name tunnelled --replicas 0 127.0.0.1:9/none
-        until grep -q tunnelled updates; do sleep 0.1; done
+        shoal -H two node update --availability pause three
+        until grep -q Paused updates; do sleep 0.1; done
 
-        dialog=$origin/confirm/restart/tunnelled
+        dialog=$origin/confirm/activate/three
         form=$(browse $dialog | sed -n 's/.*"hidden" name="\(.*\)" value="\(.*\)".*/\1=\2/p' | paste -sd '&')
-        browse --data "$form" --output outcome $dialog
-        shoal -H two service history tunnelled
-        shoal -H two service rm tunnelled"#;
-    machines.prints(&format!("{BROWSE}; {script}"), "via dashboard")
+        browse --data "$form" $dialog
+        shoal -H two node inspect --format 'three={{.Spec.Availability}}' three"#;
+    machines.prints(&format!("{BROWSE}; {script}"), "three=active")
 }
 
 pub(crate) fn contexts_have_the_lowest_priority(machines: &mut Machines) -> Result<()> {
