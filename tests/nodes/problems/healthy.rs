@@ -64,7 +64,7 @@ pub(super) fn planned_changes_send_no_alert(fixture: &mut Fixture) -> Result<()>
 
 /// Planned maintenance sends no alert, but a service that needs the node does.
 fn stop_drained_node(fixture: &mut Fixture) -> Result<()> {
-    fixture.office.cluster.hosts[1].end()?;
+    fixture.office.cluster.hosts[1].shut_down()?;
     fixture.office.shows(0, "status", "warning: Node node2 is stopped for maintenance [node-maintenance]")?;
 
     fixture.ok("pinned", 1, "app --detach --constraint node.hostname==node2")?;
