@@ -76,9 +76,10 @@ fn is_raised(current: &Service, next: &ServiceSpec) -> bool {
 }
 
 fn has_live_task(ctx: &Context, node: &NodeId, (service, slot): (ServiceId, u32)) -> bool {
-    // A preview starts no tasks. The slots that its earlier commands have placed would have them by now.
+    // A preview starts no tasks. The slots that its earlier commands have placed would have them by now,
+    // unless they can end by themselves, like a migration that later services wait for.
     if ctx.assigned_before_preview.as_ref().is_some_and(|before| before.get(&(service, slot)) != Some(node)) {
-        return true;
+        return ctx.intent.service(&service).is_some_and(|it| !it.spec.mode.is_job() && !it.spec.can_complete());
     }
 
     let report = ctx.reports.of(node);

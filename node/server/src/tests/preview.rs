@@ -159,6 +159,21 @@ secrets: { two: { file: text } }";
 }
 
 #[tokio::test]
+async fn migration_leaves_its_room_to_the_service_that_waits_for_it() {
+    const FILE: &str = "
+x-node: &node { placement: { constraints: [node.hostname==node-a] }, resources: { reservations: { cpus: '2' } } }
+services:
+  migrate: { image: far:1, deploy: { <<: *node, mode: replicated-job } }
+  web: { image: far:1, deploy: *node, depends_on: { migrate: { condition: service_completed_successfully } } }";
+
+    served(async |cli| {
+        cli.write("shop.yml", FILE);
+        cli.succeeds("shoal stack deploy --dry-run -c DIR/shop.yml shop").await;
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn dry_run_of_a_stack_rollback_fails_like_the_rollback() {
     served(async |cli| {
         deploy(cli, DEPLOYED).await;
