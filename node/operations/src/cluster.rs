@@ -1,5 +1,7 @@
 //! Reads the state of the cluster, changes it with commands, and reaches the tasks of all nodes.
 
+pub mod preview;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,8 +20,8 @@ use shoal_mesh::identity::{Secret, Token, fingerprint};
 use tokio::sync::{mpsc, watch};
 
 use crate::access::Permissions;
+use crate::cluster::preview::StateCopy;
 use crate::membership::MembershipState;
-use crate::preview::StateCopy;
 
 tokio::task_local! {
     /// The user whose request the current task handles.

@@ -14,7 +14,6 @@ pub mod events;
 pub mod forecast;
 pub mod membership;
 pub mod monitoring;
-pub mod preview;
 pub mod problems;
 pub mod progress;
 pub mod status;

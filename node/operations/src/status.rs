@@ -1,7 +1,7 @@
 //! Decides whether each slot of a service works, and if it does not, why.
 //!
 //! Problems, `why`, the lists of services and tasks, the dashboard and the metrics format this status. They do not
-//! read the reports to decide by themselves. The status depends on the clock, so a reader computes it for each request.
+//! read the reports to decide by themselves. The status depends on the clock, so it is computed for each request.
 
 mod activity;
 pub mod rollouts;

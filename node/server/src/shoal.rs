@@ -10,7 +10,6 @@ mod health;
 pub(crate) mod node_backup;
 pub mod plan;
 pub(crate) mod port_forward;
-pub(crate) mod preview;
 mod privileges;
 pub(crate) mod progress;
 pub(crate) mod state;

@@ -90,8 +90,8 @@ impl Watch {
     /// fail while the command waits for other services.
     pub(super) fn judge(&mut self, circumstances: &Circumstances<'_>) -> bool {
         let Circumstances { now, has_timeout, has_starting, steady_tasks } = *circumstances;
-        // An application may exit until its database is up, without declaring that dependency. A replica may wait for a
-        // port or a device that another service is about to release.
+        // An application may exit until its database is up, without declaring that dependency. A replica may wait for
+        // a port or a device that another service is about to release.
         if has_starting && !self.is_starting() {
             self.crashes = CrashLoop::default();
             self.stuck_since = None;

@@ -2,6 +2,8 @@
 //!
 //! See `docs/internals/operations.md#previews`.
 
+pub(super) mod handlers;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use axum::middleware::{from_fn, map_response};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use shoal_operations::cluster::ClusterAccess;
-use shoal_operations::preview::StateCopy;
+use shoal_operations::cluster::preview::StateCopy;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 

@@ -21,12 +21,12 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-use super::port_forward::require_upgrade;
 use crate::http::body::JSON_BYTES_MAX;
 use crate::http::error::ApiError;
 use crate::http::params::Params;
 use crate::http::trace;
 use crate::router::preview::PreviewApi;
+use crate::shoal::port_forward::require_upgrade;
 use crate::state::ApiState;
 use crate::swarm::changes;
 use crate::swarm::services::Rollback;
