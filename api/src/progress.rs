@@ -67,7 +67,7 @@ pub enum WriteResult {
     Paused,
     /// The service has returned to a version from before the write.
     RolledBack,
-    /// Another update has taken the place of the write's canary, or a newer run that of the write's run.
+    /// A later update has replaced the write's canary, or a later run has replaced the write's job run.
     Replaced,
     Removed,
 }

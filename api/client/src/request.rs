@@ -150,8 +150,8 @@ impl Request<'_> {
         serde_json::from_slice(&bytes).map_err(|error| client.invalid_response(error))
     }
 
-    /// Has the node handle this `POST` request on a copy of its state. The path differs from that of the real request,
-    /// so that a release without previews cannot apply it.
+    /// Runs this `POST` request on a copy of the node's state. A preview has its own path, so that a release without
+    /// previews cannot apply the request.
     pub(crate) async fn previewed(mut self) -> Result<Preview> {
         self.uri.insert_str(0, "/shoal/preview");
         self.parse().await

@@ -131,7 +131,7 @@ impl<'a> ServiceStatus<'a> {
             return Some(Cause::HostPath(Some(wait)));
         }
 
-        // Exits of the task's own version are history. Exits of another version are those of its successors.
+        // Earlier exits of the task's version no longer matter. An exit of another version means a successor failed.
         let past = past?;
         let last = attempts::last_of(self.views, (self.service.id, slot.number), past);
         (past.is_over() || last.is_some_and(|last| last.report.revision != task.report.revision))

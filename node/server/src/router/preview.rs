@@ -93,7 +93,8 @@ impl PreviewApi {
             }
         };
 
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let method = request.method().clone();
+        let uri = request.uri().clone();
         let response = handle_as(caller.permissions, &self.node.images, self.paths.clone(), request).await;
 
         // A preview is no change, but it must not be a way to probe permissions or secrets without a trace.
@@ -120,7 +121,8 @@ impl PreviewApi {
 }
 
 fn check_route(request: &Request) -> Result<(), ApiError> {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     if !routes::has_preview(method, path) {
         return Err(ApiError::BadRequest(format!("{method} {} has no preview", abbreviate(path))));
     }

@@ -147,7 +147,8 @@ secrets: { two: { file: text } }";
     served(async |cli| {
         deploy(cli, FIRST).await;
         cli.write("shop.yml", SECOND);
-        let (before, entries) = (intent(cli), audited(cli).await);
+        let before = intent(cli);
+        let entries = audited(cli).await;
         cli.succeeds("shoal stack deploy --prune --dry-run -c DIR/shop.yml shop").await;
         assert_eq!((intent(cli), audited(cli).await), (before, entries));
 
@@ -212,7 +213,8 @@ async fn preview_describes_the_next_version() {
             cli.succeeds(line).await;
         }
         let client = cli.client().await;
-        let (before, entries) = (intent(cli), audited(cli).await);
+        let before = intent(cli);
+        let entries = audited(cli).await;
 
         let restart = preview_restart(&client, "web").await;
         assert_eq!((restart.tasks, restart.canary, restart.restored_version), (TaskEffect::Replaced, None, None));

@@ -126,7 +126,7 @@ impl Doubts {
         for service in views.services.iter() {
             let tasks = tasks_that_fail_requests(views, service);
             if !tasks.is_empty() {
-                // The successes so far are those of the other tasks.
+                // Start counting again, because the successful requests so far went to other tasks.
                 self.open.insert((service.id, None), Doubt { tasks, ..Doubt::new(now_ms) });
             }
         }
