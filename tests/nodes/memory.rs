@@ -49,7 +49,10 @@ fn full_node_kills_tasks_beyond_their_reservations(_: &mut ()) -> Result<()> {
         let found = problems.iter().find(|problem| problem["kind"] == "node-struggling");
         found.cloned().with_context(|| format!("{problems:?}"))
     })?;
-    ensure!(problem["effects"][0]["kind"] == "out-of-memory" && problem["effects"][0]["subject"] == "api", "{problem}");
+    // Between two attempts, the missing task is another effect.
+    let effects = problem["effects"].as_array().context("the problem has no effects")?;
+    ensure!(effects.iter().any(|effect| effect["kind"] == "out-of-memory"), "{problem}");
+    ensure!(effects.iter().all(|effect| effect["subject"] == "api"), "{problem}");
     ensure!(!problem.to_string().contains("--limit-memory"), "the limit is blamed: {problem}");
     ensure!(host.ok("service ps --no-trunc api")?.contains("the node's memory was full"));
     ensure!(hosts.settle("db", 1)? == database && hosts.task_count("db")? == 1, "the database was killed");
