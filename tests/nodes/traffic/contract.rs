@@ -9,7 +9,7 @@ use crate::traffic::cases::{Case, Client, Event, Family, Target, Traffic};
 use crate::traffic::flows::{FIRST, Flow, Route};
 use crate::traffic::protocol::{Answer, Attempt, End, FIXED_PORT, Identity, Kind, Time};
 
-/// A new connection waits 5 s for a task. It must not be refused before this time.
+/// New connections wait until a service has had no task for 5 s. They must not be refused before this time.
 const WAIT_MIN: Duration = Duration::from_millis(4_500);
 /// How long a waiting connection may take to notice a new task. A client repeats its SYN after 1 s and 3 s.
 const RETRY: Duration = Duration::from_millis(2_500);
@@ -336,7 +336,10 @@ impl Evidence<'_> {
             Some((_, End::NotFound)) => Ok(()),
             Some((_, End::Failed(_))) if !must_wait => Ok(()),
             Some((ended, End::Failed(_))) => {
-                require(*ended >= attempt.started + WAIT_MIN, "a new connection waits 5 s for a task")?;
+                // The service has lost its task a stop delay before that task got its signal.
+                let signalled = self.eligible().filter_map(|task| task.stopping).min();
+                let lost = signalled.map_or(attempt.started, |time| time.saturating_sub(STOP_DELAY));
+                require(*ended >= lost.min(attempt.started) + WAIT_MIN, "connections wait 5 s for a task")?;
                 let came_in_time = back.is_some_and(|back| back < attempt.started + RETRY);
                 require(!came_in_time, "a waiting connection reaches the new task")
             }

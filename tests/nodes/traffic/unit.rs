@@ -120,6 +120,7 @@ fn refusal_needs_a_gap_and_a_wait() {
     let served = attempt(Kind::Request(0), 20, Some("new"), Some((20, End::Completed)));
 
     assert_eq!(violations("update-stop-first", "short-tcp", &[refused(12, 17), served.clone()]), 0);
+    assert_eq!(violations("update-stop-first", "short-tcp", &[refused(13, 16), served.clone()]), 0);
     assert_eq!(violations("update-stop-first", "short-tcp", &[refused(12, 13), served.clone()]), 1);
     assert_eq!(violations("update-stop-first", "short-tcp", &[refused(19, 24), served.clone()]), 1);
     assert_eq!(violations("update-start-first", "short-tcp", &[refused(12, 17), served]), 1);
