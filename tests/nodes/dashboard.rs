@@ -100,10 +100,9 @@ impl Fixture {
             office.create_service(&format!("--name db --network back --secret key {volume} {stack}"), Some(IDLE))?;
             office.create_service(&format!("--name waiting --constraint node.labels.zone==mars {stack}"), None)?;
             office.create_service("--name dies --restart-condition none", Some("echo last words >&2; exit 7"))?;
-            office.create_service(
-                &format!("--name broken --restart-condition none --entrypoint /{}", MARKUP.replace(['"', '\''], "")),
-                None,
-            )?;
+            // The tests drain the first node, which only their own services may prevent.
+            let broken = "--name broken --restart-condition none --constraint node.hostname!=node1";
+            office.create_service(&format!("{broken} --entrypoint /{}", MARKUP.replace(['"', '\''], "")), None)?;
             office.create_service("--name nightly --mode replicated-job --schedule @daily", Some("true"))?;
             office.cluster.settle("web", 6)?;
             let lonely = ["run", "--detach", "--name", "lonely", "--volume", "notes:/notes"];

@@ -21,11 +21,10 @@ use shoal_engine::images::copies;
 use shoal_sys::readers;
 use tokio::task::JoinError;
 
-use crate::describe::attempts;
 use crate::describe::names::{node_name, service_name, slot_name};
 use crate::describe::ties::Tie;
 use crate::forecast::Prediction;
-use crate::status::ServiceStatus;
+use crate::status::{ServiceStatus, SlotStatus};
 
 type Slot = (ServiceId, u32);
 
@@ -107,8 +106,9 @@ fn status_of(views: &Views, id: NodeId) -> DrainStatus {
 
 /// Describes a service if it has slots without a node once the node `id` is drained, because of that drain.
 ///
-/// Slots that have completed do not count as tasks. Their service is still listed if it has volumes on the node, so
-/// that `--move-volumes` moves them. The volumes of a slot with a host path are not listed, because it cannot follow.
+/// Slots that have ended for good do not count as tasks. Their service is still listed if it has volumes on the node,
+/// so that `--move-volumes` moves them. The volumes of a slot with a host path are not listed, because it cannot
+/// follow.
 fn blocked_service(
     views: &Views,
     prediction: &Prediction<'_>,
@@ -128,11 +128,12 @@ fn blocked_service(
     let first = *slots.first()?;
 
     // The other slots are no help if their tasks do not work.
-    let impact = prediction.impact(&ServiceStatus::of(views, service, now_ms()));
+    let status = ServiceStatus::of(views, service, now_ms());
+    let impact = prediction.impact(&status);
     let stops = impact.is_some_and(|impact| impact.outcome == Outcome::Stops);
     let remaining = if stops { 0 } else { after.slots(&service.id).count() };
 
-    let tasks = slots.iter().filter(|slot| !attempts::is_done(views, (service.id, **slot))).count();
+    let tasks = slots.iter().filter(|slot| !status.slot(**slot).is_some_and(SlotStatus::has_ended)).count();
     let ties: Vec<Tie> = slots.iter().filter_map(|slot| tie_here(*slot)).collect();
     let movable = ties.iter().filter(|tie| tie.is_movable());
     let volumes: BTreeSet<String> = movable.flat_map(Tie::names).map(ToString::to_string).collect();
@@ -261,10 +262,10 @@ mod tests {
     }
 
     #[test]
-    fn completed_task_does_not_block_but_its_volume_is_listed() {
+    fn ended_task_does_not_block_but_its_volume_is_listed() {
         let mut views = cluster(Vec::new());
         let slot = (views.services[0].id, 1);
-        for (next, tasks) in [(Next::Another, 1), (Next::GivenUp, 1), (Next::Done, 0)] {
+        for (next, tasks) in [(Next::Another, 1), (Next::GivenUp, 0), (Next::Done, 0)] {
             views.attempts.insert(slot, Attempts { next, ..Attempts::default() });
             let blocked = status_of(&views, node(1)).blocked;
             assert_eq!(blocked[0].tasks, tasks);

@@ -173,6 +173,11 @@ impl<'a> SlotStatus<'a> {
         matches!(self.activity, Activity::Finished | Activity::GivenUp(_))
     }
 
+    /// Returns `true` if no task works in the slot, and none will start.
+    pub fn has_ended(&self) -> bool {
+        self.is_over() && self.serving.is_none()
+    }
+
     /// Returns `true` if the slot needs a node, and no node can take it.
     pub fn is_unplaced(&self) -> bool {
         self.node.is_none() && !self.is_over()
