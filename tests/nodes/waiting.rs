@@ -95,7 +95,7 @@ pub(crate) fn global_update_names_a_paused_node(hosts: &mut Hosts) -> Result<()>
     first.ok("node update --availability active node2")?;
 
     ensure!(updated.contains("earlier version on some nodes: node2 is paused"), "{updated}");
-    ensure!(updated.contains("status 0"), "{updated}");
+    ensure!(updated.contains("--availability active node2") && updated.contains("status 1"), "{updated}");
     ensure!(replaced.contains("node2 is paused") && replaced.contains("status 1"), "{replaced}");
     Ok(())
 }

@@ -14,6 +14,7 @@ use shoal_api::progress::{Kind, Progress, Stage, TaskFailure, Write, WriteResult
 use shoal_api::schedules::RunState;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::canary::Phase as CanaryPhase;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::restrictions::KEPT_SEPARATOR;
 use shoal_cluster::intent::model::service::{Mode, Service};
 use shoal_cluster::reports::task::{End, TaskState};
@@ -119,7 +120,11 @@ impl<'s, 'a> Survey<'s, 'a> {
             is_unreachable: self.unreachable().is_some(),
             leaves_out_tasks: self.left_out.iter().any(|task| task.reachable),
         };
-        decision::decide(self.fate, &facts)
+        match decision::decide(self.fate, &facts) {
+            // A command that has only scaled the service has not asked for a version.
+            WriteResult::Incomplete if self.write.version.is_none() => WriteResult::Succeeded,
+            result => result,
+        }
     }
 
     fn progress(&self) -> Progress {
@@ -180,6 +185,7 @@ impl<'s, 'a> Survey<'s, 'a> {
             WriteResult::Paused => return rollouts::status(views, service)?.message,
             WriteResult::RolledBack => return Some(describe_rollback(views, service)),
             WriteResult::Unreachable => return tasks::error_of(views, self.unreachable()?),
+            WriteResult::Incomplete => return self.explain_incomplete(),
             WriteResult::DataConflict => first(Stage::DataConflict),
             _ => first(Stage::Blocked).or_else(|| {
                 let mut waiting = self.slots.iter().filter(|it| matches!(it.stage, Stage::Pending | Stage::Restarting));
@@ -204,6 +210,22 @@ impl<'s, 'a> Survey<'s, 'a> {
 
         let task = cause.or_else(|| self.slots.iter().find_map(Slot::failed_task));
         task.map(|task| slots::describe_failure(views, task))
+    }
+
+    /// Names the nodes that keep an earlier version, and the step that updates them.
+    fn explain_incomplete(&self) -> Option<String> {
+        let ServiceStatus { views, service, .. } = *self.status;
+        let is_paused = |task: &&&TaskView| {
+            views.nodes.get(&task.node).is_some_and(|node| node.spec.availability == Availability::Pause)
+        };
+
+        let step = match self.left_out.iter().find(is_paused) {
+            Some(task) => {
+                format!("Run `shoal node update --availability active {}` to update it.", node_name(views, &task.node))
+            }
+            None => format!("Run `shoal service ps {}` to see why.", service.spec.name),
+        };
+        Some(format!("{}. {step}", self.describe_left_out()?))
     }
 
     fn describe_left_out(&self) -> Option<String> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_api::progress::{Progress, Stage, WriteResult};
+use shoal_api::progress::{Progress, WriteResult};
 
 /// Without `--timeout`, a command waits this long for a blocked replica, for example until a node has rebooted.
 const BLOCKED_MAX: Duration = Duration::from_secs(30);
@@ -46,17 +46,14 @@ impl Goal {
             R::Superseded if matches!(self, Self::Deployment | Self::Completion) => Choice::Fail,
             // A one-shot service can complete without ever being healthy or reachable.
             R::Succeeded | R::Incomplete | R::Overdue | R::Unreachable if is_one_shot => Choice::Wait,
-            R::Incomplete | R::NeedsPromotion if matches!(self, Self::Contents(_)) => Choice::Fail,
-            // The failure action `continue` ends an update even if it has replaced no task.
-            R::Incomplete if progress.count(Stage::Running) + progress.completed == 0 => Choice::Fail,
-            R::Succeeded | R::Superseded | R::Incomplete => Choice::Verify,
+            R::NeedsPromotion if matches!(self, Self::Contents(_)) => Choice::Fail,
+            R::Succeeded | R::Superseded => Choice::Verify,
             R::NeedsPromotion => Choice::Wait,
             R::Blocked => Choice::FailAfter(BLOCKED_MAX),
             // A database may listen on loopback for as long as it loads its first data.
             R::Unreachable => Choice::FailAfter(Duration::ZERO),
-            R::DataConflict | R::Overdue | R::GivenUp | R::Paused | R::RolledBack | R::Replaced | R::Removed => {
-                Choice::Fail
-            }
+            R::Incomplete | R::DataConflict | R::Overdue | R::GivenUp => Choice::Fail,
+            R::Paused | R::RolledBack | R::Replaced | R::Removed => Choice::Fail,
         }
     }
 
@@ -106,15 +103,10 @@ impl Goal {
                 "only the canary of service {name} has the new contents of {object}: run \
                  `shoal service promote {name}` to update the other tasks"
             ),
-            (R::Incomplete, Self::Contents(object)) => format!(
-                "some tasks still have the previous contents of {object}, because {}. Run `shoal service ps {name}` \
-                 to check them.",
-                progress.left_out.as_deref().unwrap_or("their successors did not start")
-            ),
-            (R::Incomplete, _) => format!(
-                "no task of service {name} runs the new version, so its old tasks stay. Run `shoal service ps {name}` \
-                 to see why."
-            ),
+            (R::Incomplete, Self::Contents(object)) => {
+                format!("some tasks still have the previous contents of {object}, because {reason}")
+            }
+            (R::Incomplete, _) => reason.to_string(),
             (R::Replaced, Self::Run) => {
                 format!("a newer run of job {name} replaced this run: see `shoal service ps {name}`")
             }

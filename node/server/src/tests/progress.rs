@@ -196,6 +196,7 @@ fn global_update_names_the_nodes_that_it_leaves_out() {
         let progress = world.progress(write);
         assert_eq!(progress.result, expected, "{progress:?}");
         assert!(progress.left_out.unwrap().ends_with(text));
+        assert_eq!(world.progress(Write::default()).result, R::Succeeded, "scaling asks for no version");
     }
 }
 

@@ -60,7 +60,7 @@ fn every_goal_has_an_answer_to_every_result() {
         (R::Monitoring, [Waits; 5], ""),
         (R::Succeeded, [Succeeds, Succeeds, Succeeds, Waits, Succeeds], ""),
         (R::Superseded, [Succeeds, Succeeds, Fails, Fails, Succeeds], "replaced this update"),
-        (R::Incomplete, [Succeeds, Fails, Succeeds, Waits, Succeeds], "previous contents of secret key"),
+        (R::Incomplete, [Fails, Fails, Fails, Waits, Fails], "why"),
         (R::NeedsPromotion, [Waits, Fails, Waits, Waits, Waits], "shoal service promote web"),
         (R::Blocked, [Later(30); 5], "cannot start a task: why"),
         (R::DataConflict, [Fails; 5], "cannot start a task: why"),
@@ -119,14 +119,6 @@ fn time_of_a_blocked_replica_begins_again_after_any_progress() {
 
     let excused = Wait { excused_until: 100, ..Wait::default() };
     assert_eq!(excused.end(&Goal::Change, respond), Some((129, End::Failed(WriteResult::Blocked))));
-}
-
-#[test]
-fn update_that_has_replaced_no_task_is_a_failure() {
-    let mut outdated = progress(WriteResult::Incomplete, "task");
-    outdated.slots[0].stage = Stage::Outdated;
-    assert_eq!(Wait::default().end(&Goal::Change, |_| outdated.clone()), Some((0, End::Failed(outdated.result))));
-    assert!(Goal::Change.failure_message("web", &outdated).contains("no task of service web"));
 }
 
 /// Returns the second at which a wait ends, if tasks exit at these seconds and in these slots.
