@@ -99,6 +99,8 @@ pub struct Service {
     pub schedule: Option<ScheduleStatus>,
     /// The tasks and the waiting slots, in order of slot. The history of a slot follows its current task.
     pub tasks: Vec<Task>,
+    /// The number of further waiting slots.
+    pub unlisted: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

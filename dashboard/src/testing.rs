@@ -71,5 +71,6 @@ pub(crate) fn service(name: &str, states: &[State]) -> Service {
         rollout: None,
         schedule: None,
         tasks: (1..).zip(states).map(task).collect(),
+        unlisted: 0,
     }
 }

@@ -118,6 +118,7 @@ fn show_service(status: &ServiceStatus<'_>, index: &NodeIndex) -> shown::Service
     let reported = views.tasks_of(&service.id).iter().map(|task| show_task(status, index, task));
     let slots = status.open().chain(&status.without_node);
     let empty = slots.filter(|slot| slot.tasks.iter().all(|task| !task.reachable || task.report.state.is_final()));
+    let unlisted = empty.clone().skip(WAITING_MAX).count();
     let waiting = empty.take(WAITING_MAX).map(|slot| waiting_task(status, index, slot));
     let mut tasks: Vec<shown::Task> = reported.chain(waiting).collect();
     tasks.sort_by_key(|task| (task.slot, task.state.is_history()));
@@ -155,6 +156,7 @@ fn show_service(status: &ServiceStatus<'_>, index: &NodeIndex) -> shown::Service
         }),
         schedule: schedules::status(service, now_ms()),
         tasks,
+        unlisted,
     }
 }
 
