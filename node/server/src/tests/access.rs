@@ -12,6 +12,7 @@ use shoal_cluster::intent::model::access::{AccessRole, Grant, Scope};
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::runtime::LogDriver;
 use shoal_cluster::plan::placement::{Inputs, ServiceInput};
+use shoal_cluster::reports::attempts::Attempts;
 use shoal_cluster::{ObjectId, Views};
 use shoal_engine::testing::cluster::node_input;
 use shoal_engine::testing::views;
@@ -145,6 +146,24 @@ async fn only_administrators_see_the_output_of_a_health_check() {
             let has_output = String::from_utf8_lossy(&body).contains("ééé");
             assert_eq!(has_output, role == AccessRole::Admin, "{credential:?}: {path}");
         }
+    }
+}
+
+#[tokio::test]
+async fn every_role_follows_a_write_without_seeing_passwords() {
+    let mut views = views_with_keys(None);
+    views.tasks[0].report.revision = views.services[1].revision;
+    views.attempts.insert((views.services[1].id, 1), Attempts::default());
+    let cluster = TestCluster::with(views);
+
+    for role in AccessRole::ALL {
+        let asked = Request::post("/shoal/progress").header(header::CONTENT_TYPE, "application/json");
+        let asked = asked.body(Body::from(r#"{"services":{"web":{}}}"#)).unwrap();
+        let response = send(&cluster, Credential::Key(key(role)), asked).await;
+        assert_eq!(response.status(), StatusCode::OK, "{role:?}");
+
+        let body = to_bytes(response.into_body(), 1 << 24).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&body).contains(PASSWORD), role == AccessRole::Admin, "{role:?}");
     }
 }
 
