@@ -2,7 +2,7 @@
 //!
 //! To add one, write a function and append it to [`COMMANDS`]. If a rule must know its effect, add a [`Request`].
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::application::{PASSWORD, REPLICAS, SPARE_SECRET, VOLUME};
 use super::history::{Request, Role};
@@ -19,7 +19,7 @@ pub(super) struct Command {
 
 /// New commands go to the end, which keeps the existing cases of the grid.
 pub(super) const COMMANDS: [Command; 18] = [
-    Command { name: "deploy", run: World::deploy },
+    Command { name: "deploy", run: preview_and_deploy },
     Command { name: "update", run: update_with_docker },
     Command { name: "crash", run: deploy_crashing_release },
     Command { name: "new-canary", run: World::deploy_canary },
@@ -38,6 +38,19 @@ pub(super) const COMMANDS: [Command; 18] = [
     Command { name: "exit", run: deploy_exiting_release },
     Command { name: "undelete", run: restore_removed_service },
 ];
+
+/// Whatever the fault, a dry run must pass if the deployment does, and must not store the release.
+fn preview_and_deploy(world: &mut World) -> Result<()> {
+    let release = world.release(Behaviour::Works)?;
+    let line = world.deploy_line(&release)?;
+    world.require(&format!("{line} --dry-run"), Request::Other)?;
+
+    let format = "{{.Spec.TaskTemplate.ContainerSpec.Image}}";
+    let stored = world.terminal()?.ask(&format!("shoal service inspect --format {format} {}", Role::Web.service()))?;
+    ensure!(stored.trim().split('@').next() != Some(&release.image), "the dry run has deployed {stored}");
+
+    world.require(&line, Request::Deploy(release.number)).map(drop)
+}
 
 /// The update keeps the settings of an unfinished update, so it may wait at a canary.
 fn update_with_docker(world: &mut World) -> Result<()> {
