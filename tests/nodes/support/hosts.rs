@@ -144,7 +144,7 @@ impl Hosts {
     fn wait_for(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Result<()> {
         until(what, || {
             for host in &self.hosts {
-                let status = host.get("/shoal/status")?;
+                let status = host.get("/shoal/status").with_context(|| host.end_of_log())?;
                 let members = status["members"].as_array().context("expected a list of members")?;
                 let up = members.iter().filter(|member| member["state"] == "alive").count();
                 ensure!(up == self.hosts.len() && condition(&status), "{}: {status}", host.node.name);
@@ -465,6 +465,13 @@ impl Host {
     /// Returns the log of all daemons that have run on this host.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.node.directory.join("log")).unwrap_or_default()
+    }
+
+    /// Returns the last lines of the log, which say why a daemon does not respond.
+    fn end_of_log(&self) -> String {
+        let log = self.log();
+        let lines: Vec<&str> = log.lines().collect();
+        format!("{} has logged:\n{}\n", self.node.name, lines[lines.len().saturating_sub(20)..].join("\n"))
     }
 }
 
