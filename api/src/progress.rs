@@ -107,6 +107,8 @@ pub struct Progress {
     pub failure: Option<TaskFailure>,
     /// Says which tasks keep an earlier version, although no update waits for them.
     pub left_out: Option<String>,
+    /// Names the nodes that are down and may still run a task.
+    pub unreachable_nodes: Option<String>,
 }
 
 impl Progress {

@@ -99,3 +99,11 @@ pub(crate) fn global_update_names_a_paused_node(hosts: &mut Hosts) -> Result<()>
     ensure!(replaced.contains("node2 is paused") && replaced.contains("status 1"), "{replaced}");
     Ok(())
 }
+
+pub(crate) fn global_service_without_a_node_does_not_converge(hosts: &mut Hosts) -> Result<()> {
+    let create =
+        format!("shoal service create --name typo --mode global --constraint node.labels.a==b --timeout 2s {IDLE}");
+    let printed = shell(&hosts.hosts[0], &format!("{create}; echo status $?; shoal service rm typo"))?;
+    ensure!(printed.contains("status 1") && !printed.contains("converged\n"), "{printed}");
+    Ok(())
+}

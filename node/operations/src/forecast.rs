@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use shoal_api::forecast::{Impact, Outcome};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs};
+use shoal_cluster::view::TaskView;
 use shoal_cluster::{ServiceId, Views};
 
-use crate::status::{self, ServiceStatus};
+use crate::status::{self, Cause, ServiceStatus};
 
 /// The planner's forecast, corrected for the tasks that do not run where the plan has their slots.
 pub struct Prediction<'a> {
@@ -58,12 +59,11 @@ impl<'a> Prediction<'a> {
         for task in status.open().filter_map(|slot| slot.serving) {
             let slot = (service.id, task.report.slot);
             let fails = self.changes.contains(&Change::Fail(task.node));
-            let must_leave = fails || self.changes.contains(&Change::Drain(task.node));
 
             working += 1;
             match self.after.get(&slot) {
                 // On any other node, a task keeps running while its slot has no node.
-                None if must_leave || self.stopped.contains(&slot) => lost += 1,
+                None if self.must_leave(task) || self.stopped.contains(&slot) => lost += 1,
                 Some(node) if *node != task.node && self.before.get(&slot) != Some(node) => {
                     moved += 1;
                     moved_after_failure += usize::from(fails);
@@ -71,7 +71,14 @@ impl<'a> Prediction<'a> {
                 None | Some(_) => {}
             }
         }
-        if lost + moved == 0 {
+        // A task that has only just recovered keeps no service available, but its clients notice when it stops.
+        let stops_recovering = status.missing().any(|slot| match slot.cause() {
+            Some(Cause::CrashLoop(task)) => {
+                self.must_leave(task) && self.after.get(&(service.id, slot.number)).is_none()
+            }
+            _ => false,
+        });
+        if lost + moved == 0 && !(working == 0 && stops_recovering) {
             return None;
         }
 
@@ -88,6 +95,10 @@ impl<'a> Prediction<'a> {
             Outcome::Available
         };
         Some(Impact { service: service.spec.name.to_string(), outcome, working, remaining, moved })
+    }
+
+    fn must_leave(&self, task: &TaskView) -> bool {
+        self.changes.contains(&Change::Fail(task.node)) || self.changes.contains(&Change::Drain(task.node))
     }
 }
 

@@ -26,7 +26,7 @@ use self::slots::Slot;
 use crate::describe::names::node_name;
 use crate::describe::{rollouts, schedules, tasks, waits};
 use crate::status::rollouts::update_status;
-use crate::status::{Activity, Cause, ServiceStatus, SlotStatus};
+use crate::status::{Activity, ServiceStatus, SlotStatus};
 
 /// The maximum number of nodes that a message names.
 const NAMED_MAX: usize = 10;
@@ -94,13 +94,8 @@ impl<'s, 'a> Survey<'s, 'a> {
             }
         }
 
-        // As in Swarm, a global service may be meant for nodes that the cluster lacks.
-        if let Some(missing) = &status.without_node {
-            let is_placed_soon = missing.cause() == Some(&Cause::Unreported);
-            if phase == Phase::Job || outcome.verdict.is_open() || is_placed_soon {
-                slots.push(Slot::of(status, missing, is_mixed, may_get_room));
-            }
-        }
+        // A global service that no node can run has not converged, although it has no slot that lacks a task.
+        slots.extend(status.without_node.iter().map(|missing| Slot::of(status, missing, is_mixed, may_get_room)));
 
         let fate = write.version.map_or(Fate::InForce, |version| Fate::of(service, version));
         Self { status, write, fate, phase, slots, left_out, to_stop }
@@ -170,6 +165,7 @@ impl<'s, 'a> Survey<'s, 'a> {
                 && slots.iter().any(|slot| matches!(slot.status.activity, Activity::GivenUp(_))),
             failure: self.failure(result),
             left_out: self.describe_left_out(),
+            unreachable_nodes: unreachable_nodes(views, service),
         }
     }
 
@@ -249,6 +245,13 @@ impl<'s, 'a> Survey<'s, 'a> {
         }
         Some(format!("service {} keeps its earlier version on some nodes: {}", service.spec.name, names.join(", ")))
     }
+}
+
+fn unreachable_nodes(views: &Views, service: &Service) -> Option<String> {
+    let lost = views.tasks_of(&service.id).iter().filter(|task| !task.reachable && !task.report.state.is_final());
+    let nodes = lost.map(|task| task.node).filter(|node| !views.removed.contains_key(node));
+    let names: BTreeSet<String> = nodes.map(|node| node_name(views, &node)).collect();
+    (!names.is_empty()).then(|| Vec::from_iter(names).join(", "))
 }
 
 fn phase(views: &Views, service: &Service, write: Write) -> Phase {

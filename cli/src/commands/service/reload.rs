@@ -72,6 +72,13 @@ impl Reloading {
             tokio::time::sleep(INTERVAL).await;
         }
         output.clear_progress();
+
+        let progress = client.current_progress(std::slice::from_ref(&self.id)).await?;
+        if let Some(nodes) = progress.get(&self.id).and_then(|progress| progress.unreachable_nodes.as_ref()) {
+            output.warning(format!(
+                "service {name} has tasks on {nodes}, which get {object} only when their node returns"
+            ));
+        }
         Ok(ExitCode::SUCCESS)
     }
 

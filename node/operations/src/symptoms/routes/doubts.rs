@@ -165,7 +165,8 @@ impl Doubt {
         let mut running = views.tasks_of(&service.id).iter().filter(|task| task.report.state == TaskState::Running);
 
         claims.any(|(claimed, ..)| route.is_none_or(|route| claimed.to_string() == route))
-            && !tasks::numbers(views, service).is_empty()
+            // A global service has no slots while its nodes are away, and then returns as it was.
+            && (service.spec.mode.is_global() || !tasks::numbers(views, service).is_empty())
             && (self.tasks.is_empty() || running.any(|task| task.reachable && self.tasks.contains(&task.report.id)))
             && !ignores_doubts(service)
     }
