@@ -19,6 +19,11 @@ pub const HOSTNAME_BYTES_MAX: usize = 64;
 /// The kernel's default limit on the arguments and the environment of a process.
 const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
+/// The advice for an invalid template.
+pub const SUPPORTED: &str = "the supported fields are .Service.ID, .Service.Name, .Service.Labels.NAME, .Node.ID, \
+    .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot and index \
+    .Service.Labels \"NAME\"";
+
 /// A field that a template can refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TemplateField<'a> {
@@ -46,11 +51,7 @@ pub enum Piece<'a> {
 pub enum PlaceholderError {
     #[error("{0:?} has a {{{{ without a closing }}}}")]
     Unclosed(String),
-    #[error(
-        "unknown template {{{{{0:.100}}}}}: the supported fields are .Service.ID, .Service.Name, .Service.Labels.NAME, \
-         .Node.ID, .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot \
-         and index .Service.Labels \"NAME\""
-    )]
+    #[error("unknown template {{{{{0:.100}}}}}: {SUPPORTED}")]
     Unknown(String),
     #[error("the result is longer than {} bytes", render::TEXT_BYTES_MAX)]
     TooLong,
@@ -186,6 +187,20 @@ pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<Str
     values.expand(template, &Budget::of_name()).ok().filter(|name| name.len() <= HOSTNAME_BYTES_MAX)
 }
 
+/// Returns `true` if a variable has a template for shoal. Other braces belong to the application.
+///
+/// Such a template refers to one of the three objects, or is Swarm's way to write literal braces.
+pub fn is_template(variable: &str) -> bool {
+    variable.split("{{").skip(1).any(|rest| {
+        let action = rest.split_once("}}").map_or(rest, |(action, _)| action);
+        let is_escape = matches!(action.trim_start(), "\"" | "`");
+        let mut words = action.split(|letter: char| !letter.is_alphanumeric() && letter != '_' && letter != '.');
+        is_escape
+            || words
+                .any(|word| matches!(word.split('.').collect::<Vec<_>>()[..], ["", "Service" | "Node" | "Task", ..]))
+    })
+}
+
 /// Expands templates with made-up values, so that the text can be validated before a task exists.
 ///
 /// # Errors
@@ -286,7 +301,8 @@ fn templates(task: &mut TaskSpec) -> impl Iterator<Item = &mut String> {
         MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
     });
     let options = task.container.volume_drivers.values_mut().flat_map(|driver| driver.options.values_mut());
-    task.env.iter_mut().chain(&mut task.hostname).chain(paths).chain(options)
+    let variables = task.env.iter_mut().filter(|variable| is_template(variable));
+    variables.chain(&mut task.hostname).chain(paths).chain(options)
 }
 
 /// Returns the mount targets, volume labels and driver options of a task. Earlier releases accepted any text in these
@@ -401,7 +417,8 @@ mod tests {
 
     #[test]
     fn expansions_have_size_limits() {
-        let many = expanded_spec(Mode::Global, |spec| spec.env = vec![r#"A={{printf "%60000s" ""}}"#.to_owned(); 40]);
+        let many =
+            expanded_spec(Mode::Global, |spec| spec.env = vec![r#"A={{printf "%60000s" .Task.ID}}"#.to_owned(); 40]);
         assert!(many.unwrap_err().contains("in total"));
 
         let repeated = replace(&"{{.Service.Labels.a}}".repeat(20), |_| "x".repeat(10_000));
@@ -446,6 +463,14 @@ mod tests {
         }
 
         assert_eq!(expanded("{{.Task.Slot}}", Mode::Global).unwrap(), format!("A={node}"));
+    }
+
+    #[test]
+    fn other_braces_in_a_variable_stay() {
+        for text in ["{{ year }}/{{ title }}", "{{.}}", "{{ 1 }}", "{{", "{{ $labels.Node }}", "a.Task {{.Services}}"] {
+            assert_eq!(expanded(text, Mode::Replicated).unwrap(), format!("A={text}"));
+        }
+        assert_eq!(expanded(r#"{{"{{"}} title }}"#, Mode::Replicated).unwrap(), "A={{ title }}");
     }
 
     #[test]

@@ -278,9 +278,18 @@ fn env(list: Option<Vec<String>>) -> Result<Vec<String>, AcceptError> {
     let field = "ContainerSpec.Env";
     let list = texts(field, list)?;
     for entry in &list {
-        sample(field, entry)?;
-        if entry.is_empty() || entry.starts_with('=') {
-            let reason = format!("{:?} is neither NAME=value nor NAME", crate::http::error::abbreviate(entry));
+        // The errors must not quote the value, which may be a password.
+        let name = entry.split('=').next().unwrap_or_default();
+        if name.is_empty() {
+            let reason = "an entry has no name: write NAME=value or NAME".to_owned();
+            return Err(AcceptError::Invalid { field, reason });
+        }
+        if template::is_template(entry) && template::sample(entry).is_err() {
+            let reason = format!(
+                "the variable {} has an invalid template: {}. For literal braces, write {{{{\"{{{{\"}}}}",
+                crate::http::error::abbreviate(name),
+                template::SUPPORTED
+            );
             return Err(AcceptError::Invalid { field, reason });
         }
     }

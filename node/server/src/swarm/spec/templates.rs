@@ -25,7 +25,7 @@ pub(super) fn check_cost(spec: &DockerSpec) -> Result<(), AcceptError> {
         return Ok(());
     };
 
-    let mut texts: Vec<&String> = container.env.iter().flatten().collect();
+    let mut texts: Vec<&String> = container.env.iter().flatten().filter(|it| template::is_template(it)).collect();
     for mount in container.mounts.iter().flatten() {
         texts.extend(&mount.source);
         let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());

@@ -130,7 +130,7 @@ fn shares_round_trip_and_pin_no_node() {
 
 #[test]
 fn templates_of_a_spec_share_one_limit() {
-    let costly = "{{range 9000}}{{end}}";
+    let costly = "{{range 9000}}{{end}}{{.Task.Slot}}";
     assert!(accepted(with("TaskTemplate/ContainerSpec/Env", json!([format!("A={costly}")]))).is_ok());
 
     let binds = (0..40).map(|at| json!({ "Type": "bind", "Source": format!("/{costly}"), "Target": format!("/{at}") }));
@@ -162,6 +162,18 @@ fn templates_are_validated_and_kept() {
         let error = accepted(with(&format!("{container}/{path}"), value.clone())).unwrap_err().to_string();
         assert!(error.starts_with("invalid "), "{value}: {error}");
         assert!(error.contains(".Task.Slot") || error.contains("not a host name"), "{value}: {error}");
+    }
+}
+
+#[test]
+fn variable_keeps_the_braces_of_its_application_and_errors_hide_it() {
+    let with_variable = |entry: &str| accepted(with("TaskTemplate/ContainerSpec/Env", json!([entry])));
+    for entry in ["A={{ title }}", "A=hunter2{{", "A={{.Name}} {{ .Data.Task }} {{ .TaskName }}"] {
+        assert_eq!(with_variable(entry).unwrap().task.env, [entry]);
+    }
+    for entry in ["A=hunter2{{.Task.Slot", "A={{.Task.hunter2}}", "A={{.Task.Slot}}{{ hunter2 }}", "=hunter2"] {
+        let error = with_variable(entry).unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }
 
