@@ -4,7 +4,7 @@
 //! [`ContainerSpec`] can override both.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
@@ -141,6 +141,9 @@ pub(super) fn config(
     if host.cgroup_view.is_none() && !spec.privileged {
         read_only.extend(host.cgroup_paths.iter().map(String::as_str));
     }
+
+    read_only
+        .extend(spec.mounts.iter().filter(|mount| is_filled_first(spec, mount)).map(|mount| mount.target.as_str()));
 
     let mut rules = device_rule::of(spec);
     rules.extend(devices.iter().map(FoundDevice::rule));
@@ -437,10 +440,16 @@ pub(super) fn requested_mount(spec: &ContainerSpec, mount: &Mount) -> Value {
         }
     };
 
-    if mount.readonly {
+    if mount.readonly && !is_filled_first(spec, mount) {
         options.push("ro".to_owned());
     }
     json!({ "destination": mount.target, "type": kind, "source": source, "options": options })
+}
+
+/// Returns `true` for a read-only tmpfs that needs mount points, and so becomes read-only after all mounts are made.
+fn is_filled_first(spec: &ContainerSpec, mount: &Mount) -> bool {
+    let is_below = |other: &Mount| other.target != mount.target && Path::new(&other.target).starts_with(&mount.target);
+    mount.readonly && matches!(mount.source, MountSource::Tmpfs { .. }) && spec.mounts.iter().any(is_below)
 }
 
 fn add_tmpfs_option(spec: &ContainerSpec, options: &mut Vec<String>, option: &str) {
