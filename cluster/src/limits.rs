@@ -112,6 +112,8 @@ pub const FENCE: Duration = Duration::from_secs(35);
 pub const HISTORY_MAX: usize = 10;
 /// The number of deployments of a stack that can be undone.
 pub const DEPLOYMENTS_MAX: usize = 5;
+/// The number of deployments that the history of a stack lists.
+pub const RELEASES_MAX: usize = 20;
 /// The number of versions of a secret or config that an update keeps although nothing refers to them.
 pub const UNUSED_CONTENTS_MAX: usize = 5;
 /// The maximum number of failed slots that one node reports for a rollout. More would not change the verdict.

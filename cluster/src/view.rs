@@ -35,6 +35,7 @@ use crate::intent::model::job::SlotSet;
 use crate::intent::model::monitoring::Monitoring;
 use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
+use crate::intent::model::release::Release;
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
 use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::service::{Service, ServiceSpec};
@@ -154,6 +155,8 @@ pub struct Views {
     pub image_tags: ImageTags,
     /// The changes of the last deployments of each stack.
     pub deployments: Table<Undo>,
+    /// The history of each stack.
+    pub releases: Table<Release>,
     /// The receivers of alerts, the alerts that they have been sent, and the logins of the dashboard.
     pub monitoring: Monitoring,
     /// The certificates of the HTTPS proxy, and the state of ACME.

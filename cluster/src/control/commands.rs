@@ -13,6 +13,7 @@ mod image_tags;
 mod monitoring;
 mod objects;
 mod ports;
+mod releases;
 pub(super) mod removed;
 mod reservations;
 mod rows;
@@ -105,6 +106,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Outcome, Comman
             encryption::write(ctx, spec, |ctx, spec| services::deploy(ctx, &id, version, spec))
         }
         Command::InDeployment { deployment, command } => return in_deployment(ctx, deployment, *command),
+        Command::RecordRelease(event) => releases::record(ctx, event),
         Command::RollbackStack(deployment) => stack_rollback::run(ctx, &deployment),
         Command::DestroyContents(parts) => destruction::destroy(ctx, &parts),
         Command::RunJob(id) => schedules::run_now(ctx, &id),

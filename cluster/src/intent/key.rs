@@ -106,10 +106,12 @@ pub enum Kind {
     BackupResult,
     /// Maps the id of a network, secret or config to its [`RemovedObject`](super::model::removed::RemovedObject).
     RemovedObject,
+    /// Maps a stack and a deployment to its [`Release`](super::model::release::Release).
+    Release,
 }
 
 impl Kind {
-    const ALL: [Self; 41] = [
+    const ALL: [Self; 42] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -151,6 +153,7 @@ impl Kind {
         Self::BackupSchedule,
         Self::BackupResult,
         Self::RemovedObject,
+        Self::Release,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -189,6 +192,7 @@ impl Kind {
                 | Self::BackupSchedule
                 | Self::BackupResult
                 | Self::RemovedObject
+                | Self::Release
         )
     }
 
@@ -236,6 +240,7 @@ impl Kind {
             Self::BackupSchedule => 43,
             Self::BackupResult => 44,
             Self::RemovedObject => 50,
+            Self::Release => 45,
         }
     }
 }

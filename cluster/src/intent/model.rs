@@ -18,6 +18,7 @@ pub mod monitoring;
 pub mod node;
 pub mod object;
 mod progress;
+pub mod release;
 pub mod removed;
 pub(crate) mod rollback;
 pub mod runs;

@@ -20,6 +20,7 @@ use super::model::job::Completions;
 use super::model::monitoring::Monitoring;
 use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
+use super::model::release::Release;
 use super::model::rollback::PlanLabels;
 use super::model::runs::Runs;
 use super::model::service::Service;
@@ -76,6 +77,7 @@ pub(super) struct Served {
     pub(super) image_tags: ImageTags,
     pub(super) backups: Backups,
     pub(super) deployments: Table<Undo>,
+    pub(super) releases: Table<Release>,
     pub(super) monitoring: Monitoring,
     pub(super) certificates: Certificates,
     pub(super) trust: Arc<Trust>,
@@ -174,6 +176,7 @@ impl Served {
             Some(Kind::BackupSchedule) => return self.backups.schedules.refresh(key, register),
             Some(Kind::BackupResult) => return self.backups.results.refresh(key, register),
             Some(Kind::Undo) => return self.deployments.refresh(key, register),
+            Some(Kind::Release) => return self.releases.refresh(key, register),
             Some(Kind::ImageTag) => return self.image_tags.refresh(key, register),
             Some(Kind::Receiver) => return self.monitoring.receivers.refresh(key, register),
             Some(Kind::Delivery) => return self.monitoring.deliveries.refresh(key, register),

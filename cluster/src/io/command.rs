@@ -10,6 +10,7 @@ use crate::id::{NodeId, ObjectId, RolloutId, ServiceId};
 use crate::intent::model::deployment::Deployment;
 use crate::intent::model::node::NodeSpec;
 use crate::intent::model::object::{DataKind, NetworkSpec, ObjectName};
+use crate::intent::model::release::ReleaseEvent;
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::verbatim::Verbatim;
@@ -38,6 +39,8 @@ pub enum Command {
         deployment: Deployment,
         command: Box<Command>,
     },
+    /// Add to the history of a stack. This has an effect only inside [`Self::InDeployment`].
+    RecordRelease(ReleaseEvent),
     /// Undo a deployment, which must be the last one of its stack.
     RollbackStack(Deployment),
     /// Delete earlier versions of secrets or configs, which are named by the ids of their parts.

@@ -80,6 +80,7 @@ pub(crate) fn views(ctx: &Context, reported: &Reported, conflicts: Vec<Conflict>
         images: Arc::clone(&reported.images),
         images_away: images(cluster, false),
         deployments: reported.decrypted.deployments.clone(),
+        releases: cluster.intent.releases().clone(),
         image_tags: cluster.intent.image_tags().clone(),
         monitoring: cluster.intent.monitoring().clone(),
         certificates: cluster.intent.certificates().clone(),

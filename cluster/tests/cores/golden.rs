@@ -378,8 +378,29 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         data_vectors(),
         restriction_vectors(),
         stop_vectors(),
+        release_vectors(),
     ]
     .concat()
+}
+
+fn release_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::release::{Release, ReleasePlan, Stage};
+
+    let release = Release {
+        stack: ObjectName::new("s").unwrap(),
+        position: Position { sequence: 1, started_ms: 2, id: 3 },
+        author: "a".to_owned(),
+        plan: ReleasePlan {
+            commit: "c".to_owned(),
+            changes: vec!["x".to_owned()],
+            awaited: [Name::new("m").unwrap()].into(),
+        },
+        stage: Stage::Failed,
+        continues: true,
+        revisions: [4].into(),
+    };
+    let stages = [Stage::Started, Stage::Written, Stage::Succeeded, Stage::Failed, Stage::Undone];
+    vec![("value release", extension::encode(&release)), ("value release stages", wire::encode(&stages))]
 }
 
 fn restriction_vectors() -> Vec<(&'static str, Vec<u8>)> {

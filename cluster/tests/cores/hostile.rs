@@ -121,6 +121,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::Content, id), value("value original content")),
         (Key::of(Kind::ContentVersion, shoal_cluster::ObjectId([3; 16])), value("value content version")),
         (Key::of(Kind::Undo, undo.name()), value("value undo")),
+        (Key::of(Kind::Release, "s.0000000000000003"), value("value release")),
         (Key::of(Kind::BackupTarget, "a"), value("value backup target")),
         (Key::of(Kind::BackupSchedule, "data/a"), value("value backup schedule")),
         (Key::of(Kind::BackupResult, format!("{id}.{node}")), value("value backup result")),

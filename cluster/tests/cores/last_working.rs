@@ -1,17 +1,20 @@
 //! Tests what rollbacks restore: the last version that worked, with its labels, but without a replaced secret.
 
+mod history;
 mod in_force;
 mod restrictions;
 
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::canary::CANARY_LABEL;
-use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Replaced, Reversal, STACK_LABEL, Undo};
+use shoal_cluster::intent::model::deployment::{
+    Deployed, Deployment, Replaced, Reversal, STACK_LABEL, Undo, reversible,
+};
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
+use shoal_cluster::intent::model::release::ReleaseEvent;
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::{Reserved, ServiceSpec};
-use shoal_cluster::intent::model::table::Table;
 use shoal_cluster::intent::model::update::{FailureAction, Verdict};
 use shoal_cluster::io::VersionError;
 use shoal_cluster::limits::HISTORY_MAX;
@@ -167,9 +170,8 @@ fn stack_rollback_skips_an_unfinished_release_in_a_record_of_format_16() {
         let intent = world.core(0).intent();
         let change = Deployed::UpdatedService(Replaced::new(second, Some(&service.spec)));
         let record = Undo { change, has_marks: false, ..intent.deployments().changes(&deployment(2))[0].clone() };
-        let table: Table<Undo> = [record].into_iter().collect();
 
-        let changes = table.reversible(&deployment(2), intent.encrypted(), |name| intent.service_named(name));
+        let changes = reversible(&[&record], intent.encrypted(), |name| intent.service_named(name));
         let Reversal::Update(spec) = changes[0].reversal(Some(&service.spec), false) else { panic!("{changes:?}") };
         assert_eq!(spec.task.env, [expected]);
         assert_eq!(spec.labels, labels(&[("release", expected)]));
@@ -542,9 +544,11 @@ fn stack_rollback_undoes_a_repeated_deployment_as_a_whole() {
         world.run(MINUTE);
 
         for (id, spec) in [(2, worker(2, "2")), (3, again)] {
+            history::start(&mut world, id);
             let current = world.core(0).intent().service_named(&spec.name).unwrap().clone();
             within(&mut world, id, Command::DeployService { id: current.id, version: current.index, spec });
             deploy(&mut world, id, web(2, FailureAction::Pause, &[]));
+            within(&mut world, id, Command::RecordRelease(ReleaseEvent::Written));
             world.run_failing(MINUTE, |_, order| order.service_name.as_str() == "web" && release_of(order) == 2);
         }
 

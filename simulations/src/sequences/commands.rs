@@ -173,10 +173,13 @@ fn roll_back_services(scenario: &mut Scenario, targets: &[(Service, Settings)], 
 fn roll_back_stack(scenario: &mut Scenario, _: Nodes) {
     scenario.type_line(&format!("shoal stack rollback --detach {STACK}"));
     scenario.model.is_rolling_back = true;
+    let recorded = scenario.recorded_releases();
     let result = scenario.roll_back_stack();
     if is_accepted(scenario, result, scenario.requests().has_changed_since_deployment()) {
         scenario.model.progress.clear();
-        scenario.request(|requests| requests.roll_back_stack());
+        // Whether a release had already failed when the next one began depends on the timing.
+        let continued = recorded.saturating_sub(scenario.recorded_releases() + 1);
+        scenario.request(|requests| requests.roll_back_stack(continued));
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use shoal_cluster::intent::model::deployment::Deployment;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::object::{DataKind, ObjectName};
+use shoal_cluster::intent::model::release::{ReleaseEvent, ReleasePlan};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::{self, ServiceSpec};
 use shoal_cluster::knowledge::Step;
@@ -105,17 +106,28 @@ impl Scenario {
 
     /// Does what `stack deploy --detach` does.
     pub(super) fn deploy(&mut self, id: u64, services: &[Service], release: Release, has_typo: bool) {
+        let changes = services.iter().map(|service| service.name().to_string()).collect();
+        let plan = ReleasePlan { changes, ..ReleasePlan::default() };
+        self.send_in_deployment(id, Command::RecordRelease(ReleaseEvent::Started(plan)));
+
         for &service in services {
             let current = self.inspect(service);
             let mut spec = self.spec_in_file(service, release, has_typo);
             spec.task.force_update = current.spec.task.force_update;
             self.send_in_deployment(id, Command::DeployService { id: current.id, version: current.index, spec });
         }
+        self.send_in_deployment(id, Command::RecordRelease(ReleaseEvent::Written));
     }
 
     fn send_in_deployment(&mut self, id: u64, command: Command) {
         let deployment = Deployment { stack: name(STACK), id };
         self.send(Command::InDeployment { deployment, command: Box::new(command) });
+    }
+
+    /// Returns the number of releases that `stack rollback` can undo. A retry is not a release of its own.
+    pub(super) fn recorded_releases(&mut self) -> usize {
+        let positions = self.core().intent().deployments().positions(&name(STACK));
+        positions.iter().filter(|position| u32::try_from(position.id).is_ok()).count()
     }
 
     /// Does what `stack rollback` does.

@@ -277,7 +277,8 @@ impl Requests {
         self.has_strangers() || changes.any(|(service, change)| change.revert(self.of(*service).current).1)
     }
 
-    pub(super) fn roll_back_stack(&mut self) {
+    /// `continued` earlier deployments are undone too. They have never worked, so they must not change the result.
+    pub(super) fn roll_back_stack(&mut self, continued: usize) {
         let removed_secret = self.removed_secret;
         for (service, change) in self.deployments.pop().into_iter().flatten() {
             let history = self.history(service);
@@ -286,5 +287,6 @@ impl Requests {
                 history.roll_back(target, removed_secret);
             }
         }
+        self.deployments.truncate(self.deployments.len().saturating_sub(continued));
     }
 }

@@ -74,6 +74,8 @@ pub(super) fn record_removal(ctx: &mut Context, service: &Service) -> Result<(),
     {
         let table = ctx.intent.deployments().clone();
         rows::remove(ctx, &table, |undo| undo.stack == stack);
+        let releases = ctx.intent.releases().clone();
+        rows::remove(ctx, &releases, |release| release.stack == stack);
     }
     Ok(())
 }

@@ -4,12 +4,12 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
 
-use super::{contents, deployments, encryption, rows, services};
+use super::{contents, deployments, encryption, releases, rows, services};
 use crate::control::Context;
 use crate::control::upgrade::check_understood;
 use crate::intent::model::contents::ContentRef;
 use crate::intent::model::deployment::rollback::StackRollback;
-use crate::intent::model::deployment::{Deployed, Deployment, Reversal, Undo};
+use crate::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, reversible};
 use crate::intent::model::object::{Data, DataKind};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::https::HTTPS_LABEL;
@@ -28,7 +28,8 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
 
     // The specs are compared in plain text, as in the preview. A value has not changed if it was only encrypted.
     let mut decryptor = ctx.intent.decryptor();
-    let stored = table.reversible(deployment, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
+    let recorded = table.with_continued(deployment, ctx.intent.releases());
+    let stored = reversible(&recorded, ctx.intent.encrypted(), |name| ctx.intent.service_named(name));
     let changes = stored.into_iter().map(|undo| decryptor.undo(&undo).unwrap_or(undo)).collect();
     let specs: Vec<_> = ctx.intent.services().map(|service| decryptor.spec(service.spec.clone())).collect();
     let secrets = ctx.intent.data(DataKind::Secret);
@@ -41,8 +42,9 @@ pub(super) fn run(ctx: &mut Context, deployment: &Deployment) -> Result<Receipt,
 
     ctx.in_order(|ctx| {
         undo_all(ctx, &changes)?;
-        let undone: Vec<u64> = table.with_repeated(deployment).iter().map(|undo| undo.position.id).collect();
+        let undone: Vec<u64> = recorded.iter().map(|undo| undo.position.id).collect();
         rows::remove(ctx, &table, |undo| undo.stack == *stack && undone.contains(&undo.position.id));
+        releases::mark_undone(ctx, stack, &undone)?;
         Ok(Receipt::Done)
     })
 }

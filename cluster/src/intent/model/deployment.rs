@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::contents::ContentRef;
 use super::object::{Data, DataKind, Encrypted, Network, ObjectName};
+use super::release::Release;
 use super::schedule::Schedule;
 use super::service::container::VolumeName;
 use super::service::settings::{self, Setting};
@@ -264,24 +265,72 @@ fn after_rotation(encrypted: &Encrypted, content: ContentRef, changes: &[&Undo])
     }
 }
 
-/// Returns `true` if the later changes retry an update of the earlier deployment, and replace nothing that it
-/// released.
-fn is_repetition(later: &[&Undo], earlier: &[&Undo]) -> bool {
-    let mut has_retry = false;
+/// Returns `true` if the later changes replace something that the earlier deployment has released. The state between
+/// the two deployments has then been in use, so a rollback returns to it.
+fn replaces_release(later: &[&Undo], earlier: &[&Undo]) -> bool {
     for first in earlier {
         let object = first.change.object();
         for second in later.iter().filter(|second| second.change.object() == object) {
-            let (Some(working), Some(again)) = (second.change.spec(), &second.after) else { return false };
+            let (Some(working), Some(again)) = (second.change.spec(), &second.after) else { return true };
             let released = first.after.as_ref().map_or(working, |after| &after.0);
-            if !again.0.task.differs_only_in_contents(&released.task) {
-                return false;
+            let has_never_worked =
+                first.change.spec().is_some_and(|before| before.task == working.task && before.task != released.task);
+            if !has_never_worked && !again.0.task.differs_only_in_contents(&released.task) {
+                return true;
             }
-
-            let is_unfinished = |before: &ServiceSpec| before.task == working.task && before.task != released.task;
-            has_retry |= first.change.spec().is_some_and(is_unfinished);
         }
     }
-    has_retry
+    false
+}
+
+/// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
+/// the earlier password may be leaked or no longer valid.
+pub fn reversible<'a>(
+    recorded: &[&Undo],
+    encrypted: &Encrypted,
+    service_named: impl Fn(&Name) -> Option<&'a Service>,
+) -> Vec<Undo> {
+    // An object that was changed repeatedly returns from its last state to its first.
+    let mut joined: BTreeMap<Key, Undo> = BTreeMap::new();
+    for &undo in recorded {
+        let mut undo = undo.clone();
+        if let Some(later) = joined.remove(&undo.change.object())
+            && let Deployed::UpdatedService(before) = &mut undo.change
+        {
+            *before = Replaced::new(before.spec.clone(), later.after.as_ref().map(|after| &after.0));
+            undo.after = later.after;
+        }
+        joined.insert(undo.change.object(), undo);
+    }
+    let mut changes: Vec<Undo> = joined.into_values().collect();
+
+    for undo in &mut changes {
+        if let Deployed::UpdatedService(before) = &mut undo.change
+            && let Some(service) = service_named(&before.spec.name)
+        {
+            undo.after.get_or_insert_with(|| Written(before.find_written(service, undo.written_ms).clone()).into());
+
+            // Releases before format 17 record an update that is in progress. This comes before the secrets,
+            // because the version that worked may mount other ones.
+            if !undo.has_marks {
+                before.skip_unfinished_update(service);
+            }
+        }
+
+        match &mut undo.change {
+            Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, recorded),
+            Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
+                let mounted: Vec<ContentRef> = encrypted.all_mounted(&before.spec.task).collect();
+                let kept: Vec<ContentRef> =
+                    mounted.iter().map(|content| after_rotation(encrypted, *content, recorded)).collect();
+                if kept != mounted {
+                    encrypted.pin(&mut before.spec, &kept);
+                }
+            }
+            Deployed::CreatedService(_) | Deployed::RemovedNetwork(_) => {}
+        }
+    }
+    changes
 }
 
 /// Returns `true` for a job without a schedule.
@@ -317,69 +366,15 @@ impl Table<Undo> {
         self.iter().filter(|undo| undo.stack == deployment.stack && undo.position.id == deployment.id).collect()
     }
 
-    /// Returns the changes of a deployment, followed by those of the unfinished deployments that it repeats.
-    pub fn with_repeated(&self, deployment: &Deployment) -> Vec<&Undo> {
+    /// Returns the changes of a deployment, followed by those of the unfinished deployments that it continues.
+    pub fn with_continued(&self, deployment: &Deployment, releases: &Table<Release>) -> Vec<&Undo> {
         let mut changes = self.changes(deployment);
-        let positions = self.positions(&deployment.stack);
-        for position in positions.iter().rev().skip_while(|position| position.id != deployment.id).skip(1) {
-            let earlier = self.changes(&Deployment { stack: deployment.stack.clone(), id: position.id });
-            if !is_repetition(&changes, &earlier) {
+        for unfinished in releases.continued_by(deployment) {
+            let earlier = self.changes(&unfinished);
+            if replaces_release(&changes, &earlier) {
                 break;
             }
             changes.extend(earlier);
-        }
-        changes
-    }
-
-    /// Returns the changes that a rollback undoes. A secret that was replaced later keeps its new contents, because
-    /// the earlier password may be leaked or no longer valid.
-    pub fn reversible<'a>(
-        &self,
-        deployment: &Deployment,
-        encrypted: &Encrypted,
-        service_named: impl Fn(&Name) -> Option<&'a Service>,
-    ) -> Vec<Undo> {
-        let recorded = self.with_repeated(deployment);
-
-        // An object that was changed repeatedly returns from its last state to its first.
-        let mut joined: BTreeMap<Key, Undo> = BTreeMap::new();
-        for &undo in &recorded {
-            let mut undo = undo.clone();
-            if let Some(later) = joined.remove(&undo.change.object())
-                && let Deployed::UpdatedService(before) = &mut undo.change
-            {
-                *before = Replaced::new(before.spec.clone(), later.after.as_ref().map(|after| &after.0));
-                undo.after = later.after;
-            }
-            joined.insert(undo.change.object(), undo);
-        }
-        let mut changes: Vec<Undo> = joined.into_values().collect();
-
-        for undo in &mut changes {
-            if let Deployed::UpdatedService(before) = &mut undo.change
-                && let Some(service) = service_named(&before.spec.name)
-            {
-                undo.after.get_or_insert_with(|| Written(before.find_written(service, undo.written_ms).clone()).into());
-
-                // Releases before format 17 record an update that is in progress. This comes before the secrets,
-                // because the version that worked may mount other ones.
-                if !undo.has_marks {
-                    before.skip_unfinished_update(service);
-                }
-            }
-
-            match &mut undo.change {
-                Deployed::Data { content, .. } => *content = after_rotation(encrypted, *content, &recorded),
-                Deployed::UpdatedService(before) | Deployed::RemovedService(before) => {
-                    let mounted: Vec<ContentRef> = encrypted.all_mounted(&before.spec.task).collect();
-                    let kept: Vec<ContentRef> =
-                        mounted.iter().map(|content| after_rotation(encrypted, *content, &recorded)).collect();
-                    if kept != mounted {
-                        encrypted.pin(&mut before.spec, &kept);
-                    }
-                }
-                Deployed::CreatedService(_) | Deployed::RemovedNetwork(_) => {}
-            }
         }
         changes
     }

@@ -107,6 +107,7 @@ impl Entry {
                 | Kind::ImageTag
                 | Kind::ContentVersion
                 | Kind::Undo
+                | Kind::Release
                 | Kind::RemovedObject
                 | Kind::BackupTarget
                 | Kind::BackupSchedule

@@ -151,6 +151,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         images: Arc::new(images),
         images_away: Default::default(),
         deployments: Default::default(),
+        releases: Default::default(),
         image_tags: Default::default(),
         monitoring: Default::default(),
         certificates: Default::default(),

@@ -186,6 +186,7 @@ pub fn views() -> Views {
         images: BTreeMap::from([(format!("far:1@{FAR_DIGEST}"), BTreeSet::from([node(2)]))]).into(),
         images_away: Default::default(),
         deployments: Default::default(),
+        releases: Default::default(),
         image_tags: Default::default(),
         monitoring: Default::default(),
         certificates: Default::default(),

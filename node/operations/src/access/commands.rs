@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use shoal_cluster::intent::model::deployment::rollback::StackRollback;
-use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL};
+use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, STACK_LABEL, reversible};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::options::BASIC_AUTH_LABEL;
@@ -43,6 +43,8 @@ pub(super) fn check(ownership: &Ownership<'_>, command: &Command) -> Checked {
         Command::RollbackService { id, version, to } => {
             check_rollback(ownership, service_at(ownership, id, *version)?, *to)
         }
+        // It affects only the stack of the surrounding deployment.
+        Command::RecordRelease(_) => Ok(()),
         Command::RollbackStack(deployment) => check_stack_rollback(ownership, deployment),
         Command::PromoteCanary(id) | Command::RunJob(id) => own_service(ownership, id).map(drop),
         Command::RemoveService(id) => check_removal(ownership, own_service(ownership, id)?),
@@ -288,8 +290,9 @@ fn check_rollback(ownership: &Ownership<'_>, service: &Service, to: Option<u64>)
 
 fn check_stack_rollback(ownership: &Ownership<'_>, deployment: &Deployment) -> Checked {
     check_stack(ownership, deployment)?;
-    let Views { deployments, encrypted, services, secrets, networks, .. } = ownership.views;
-    let changes = deployments.reversible(deployment, encrypted, |name| services.named(name.as_str()));
+    let Views { deployments, releases, encrypted, services, secrets, networks, .. } = ownership.views;
+    let recorded = deployments.with_continued(deployment, releases);
+    let changes = reversible(&recorded, encrypted, |name| services.named(name.as_str()));
     let in_force = services.iter().map(|service| &service.spec);
     let StackRollback { changes, .. } = StackRollback::new(changes, in_force, secrets, networks);
 

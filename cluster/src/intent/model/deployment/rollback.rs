@@ -19,8 +19,7 @@ pub struct StackRollback {
 }
 
 impl StackRollback {
-    /// Takes the [reversible](crate::intent::model::table::Table::reversible) changes of a deployment, and the specs
-    /// in force of all services.
+    /// Takes the [reversible](super::reversible) changes of a deployment, and the specs in force of all services.
     pub fn new<'a>(
         mut changes: Vec<Undo>,
         in_force: impl Iterator<Item = &'a ServiceSpec>,
