@@ -27,6 +27,7 @@ pub mod preview;
 pub mod problems;
 pub mod progress;
 pub mod release;
+pub mod releases;
 pub mod requests;
 pub mod resources;
 pub mod schedules;

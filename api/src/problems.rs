@@ -92,6 +92,8 @@ pub enum ProblemKind {
     RouteUnconfirmed,
     UpdatePaused,
     UpdateRolledBack,
+    /// The command that deployed a stack has ended before it had deployed all services.
+    DeploymentInterrupted,
     /// A canary has had too few requests for a decision.
     CanaryInconclusive,
     /// Tasks still have contents of a secret that have been replaced.
@@ -172,7 +174,7 @@ impl Problem {
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 53] = [
+    pub const ALL: [Self; 54] = [
         Self::NodeRemoved,
         Self::StateDamaged,
         Self::NoManager,
@@ -198,6 +200,7 @@ impl ProblemKind {
         Self::RouteUnconfirmed,
         Self::UpdatePaused,
         Self::UpdateRolledBack,
+        Self::DeploymentInterrupted,
         Self::CanaryInconclusive,
         Self::SecretOutdated,
         Self::ReloadFailed,
@@ -256,6 +259,7 @@ impl ProblemKind {
             Self::RouteUnconfirmed => "route-unconfirmed",
             Self::UpdatePaused => "update-paused",
             Self::UpdateRolledBack => "update-rolled-back",
+            Self::DeploymentInterrupted => "deployment-interrupted",
             Self::CanaryInconclusive => "canary-inconclusive",
             Self::SecretOutdated => "secret-outdated",
             Self::ReloadFailed => "reload-failed",
@@ -329,6 +333,7 @@ impl ProblemKind {
             Self::NoMajority
             | Self::NoManager
             | Self::FailoverWaiting
+            | Self::DeploymentInterrupted
             | Self::BackupFailed
             | Self::BackupOverdue
             | Self::BackupDamaged

@@ -74,6 +74,9 @@ pub struct RollbackPlan {
     /// Names the deployment in the request that undoes it.
     pub deployment: String,
     pub deployed_at: String,
+    /// The number of unfinished deployments before it that are undone too.
+    #[serde(default)]
+    pub continued: usize,
     pub steps: Vec<RollbackStep>,
     pub warnings: Vec<String>,
 }

@@ -88,6 +88,8 @@ pub struct ListedNetworks {
 #[serde(rename_all = "PascalCase", default)]
 pub struct ContainerDetails {
     pub id: String,
+    /// The name, with a leading slash.
+    pub name: String,
     pub state: ContainerState,
     pub config: ProcessSettings,
     pub host_config: HostSettings,

@@ -16,6 +16,7 @@ mod managers;
 mod nodes;
 mod objects;
 mod placement;
+mod releases;
 mod rollouts;
 mod services;
 mod slots;
@@ -43,6 +44,7 @@ use crate::status;
 pub use clients::failure_of_task;
 pub(crate) use endpoints::tasks_that_fail_requests;
 pub use findings::Findings;
+pub use releases::is_abandoned;
 pub(crate) use unconfirmed::{SUCCESSES_MIN, ignores_doubts};
 
 /// The maximum length of a cause.
@@ -106,6 +108,7 @@ pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
     problems.extend(conflicts::all(views));
     problems.extend(backups::all(views, now_ms));
     problems.extend(failing_receivers(views));
+    problems.extend(releases::all(views, now_ms));
 
     for status in status::all(views, now_ms) {
         let service = status.service;

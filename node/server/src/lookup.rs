@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use data_encoding::HEXLOWER;
 use shoal_cluster::id::{ID_TEXT_LENGTH, IdPrefix};
+use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::reports::task::TaskState;
@@ -179,7 +180,9 @@ fn with_long_id<'a>(views: &'a Views, text: &str) -> Vec<&'a TaskView> {
 /// slot. A task that is still starting is the last choice, so that a failing health check can be examined.
 pub(super) fn exec_target<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a TaskView, ApiError> {
     // A name has priority over an ID prefix. Otherwise `db` could select a task of another service.
-    let Some(service) = views.services.named(text) else { return container(views, own, text) };
+    let Some(service) = views.services.named(text) else {
+        return container(views, own, text).map_err(|error| with_suggestion(views, text, error));
+    };
 
     let tasks = views.tasks_of(&service.id).iter().filter(|task| task.reachable);
     let live = tasks.filter(|task| matches!(task.report.state, TaskState::Running | TaskState::Starting));
@@ -189,6 +192,22 @@ pub(super) fn exec_target<'a>(views: &'a Views, own: NodeId, text: &str) -> Resu
     best.ok_or_else(|| {
         ApiError::Conflict(format!("service {name} has no running task: run `shoal service ps {name}` to see why"))
     })
+}
+
+/// Suggests the services of stacks whose files use `text` as their name.
+fn with_suggestion(views: &Views, text: &str, error: ApiError) -> ApiError {
+    let ApiError::NotFound(message) = &error else { return error };
+    let has_short_name = |service: &&Service| {
+        let stack = service.spec.labels.get(STACK_LABEL);
+        stack.is_some_and(|stack| service.spec.name.as_str() == format!("{stack}_{text}"))
+    };
+
+    let names: Vec<&str> = views.services.iter().filter(has_short_name).map(|it| it.spec.name.as_str()).collect();
+    match names[..] {
+        [] => error,
+        [name] => ApiError::NotFound(format!("{message}: did you mean {name}?")),
+        [first, second, ..] => ApiError::NotFound(format!("{message}: add the stack, as in {first} or {second}")),
+    }
 }
 
 /// Finds an item by full ID, then by name, then by unique ID prefix. `named` is the caller's match by name, if any.

@@ -200,6 +200,9 @@ fn cluster_routes() -> Router<ApiState> {
             "/shoal/configs/{id}/destroy",
             post(|node, id, params| data_versions::destroy(DataKind::Config, node, id, params)),
         )
+        .route("/shoal/host-path", get(crate::shoal::host_path::inspect))
+        .route("/shoal/stacks/{id}/deploy", post(stacks::history::start))
+        .route("/shoal/stacks/{id}/history", get(stacks::history::show).post(stacks::history::record))
         .route("/shoal/stacks/{id}/outdated", get(stacks::outdated))
         .route("/shoal/stacks/{id}/rollback", get(stacks::plan_rollback).post(stacks::roll_back))
         .route("/shoal/stacks/{id}/validate", post(stacks::volumes::validate))

@@ -7,6 +7,7 @@ pub mod doctor;
 pub(crate) mod failover;
 pub(crate) mod grants;
 mod health;
+pub(crate) mod host_path;
 pub(crate) mod node_backup;
 pub mod plan;
 pub(crate) mod port_forward;

@@ -3,8 +3,11 @@
 use std::hash::{BuildHasher, RandomState};
 
 use bollard::models::ServiceSpec;
+use shoal_api::releases::StackHistory;
 use shoal_api::status::Stored;
 use shoal_api::versions::{OutdatedFile, RollbackPlan};
+use shoal_cluster::intent::model::release::ReleaseEvent;
+use shoal_cluster::reports::host_paths::PathState;
 
 use crate::{Client, Result};
 
@@ -19,6 +22,23 @@ impl Client {
     pub async fn deploy_service(&self, name: &str, version: u64, spec: &ServiceSpec) -> Result<Stored> {
         let request = self.post(&["services", name, "update"]).query("version", version);
         request.query("currentContents", true).json(spec).parse().await
+    }
+
+    /// Adds to the history of a stack. The client must come from [`Self::in_deployment`].
+    pub async fn record_release(&self, stack: &str, event: &ReleaseEvent) -> Result<()> {
+        match event {
+            ReleaseEvent::Started(plan) => self.post(&["shoal", "stacks", stack, "deploy"]).json(plan).send().await,
+            _ => self.post(&["shoal", "stacks", stack, "history"]).json(event).send().await,
+        }
+    }
+
+    pub async fn stack_history(&self, stack: &str) -> Result<StackHistory> {
+        self.get(&["shoal", "stacks", stack, "history"]).parse().await
+    }
+
+    /// Says what the node has at an absolute path.
+    pub async fn host_path(&self, path: &str) -> Result<PathState> {
+        self.get(&["shoal", "host-path"]).query("path", path).parse().await
     }
 
     /// Lists the files of a stack's services that have a newer version.

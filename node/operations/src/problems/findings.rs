@@ -7,9 +7,10 @@ use shoal_cluster::Views;
 use shoal_cluster::intent::model::runs::Outcome;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::wire::extension::FORMAT;
 
-use super::{certificates, clients, endpoints, unconfirmed};
+use super::{certificates, clients, endpoints, releases, unconfirmed};
 use crate::describe::workers;
 use crate::status::ServiceStatus;
 
@@ -113,8 +114,10 @@ impl<'a> Findings<'a> {
         let name = service.spec.name.as_str();
         let status = ServiceStatus::of(views, service, now_ms);
         let is_job = service.spec.mode.is_job();
-        // A global service without a node has no slots, and so lacks no tasks.
-        let is_degraded = self.listed(Kind::ServiceDegraded, name).is_some() || status.without_node.is_some();
+        // A global service has no slot on a node that is away, and so lacks no task there.
+        let has_lost_failure = has_failed_on_missing_node(views, service);
+        let is_degraded =
+            self.listed(Kind::ServiceDegraded, name).is_some() || status.without_node.is_some() || has_lost_failure;
         // The remaining tasks of a degraded service still show whether it works.
         let has_tasks = !is_degraded || status.working() > 0;
 
@@ -139,7 +142,7 @@ impl<'a> Findings<'a> {
             // A restart of a task or of its daemon begins a new grace period, which does not open the port.
             Kind::PortNotListening => has_tasks && !endpoints::is_still_closed(views, service, now_ms),
             Kind::RouteFailing | Kind::RouteUnconfirmed => has_tasks && unconfirmed::has_no_doubt(views, service),
-            Kind::JobFailed => !is_job || has_succeeded(&status),
+            Kind::JobFailed => !is_job || (has_succeeded(&status) && !has_lost_failure),
             _ => false,
         }
     }
@@ -163,11 +166,23 @@ impl<'a> Findings<'a> {
             | Kind::BackupMissing
             | Kind::AlertsFailing
             | Kind::Warning => true,
+            // A task that restarts makes the stack look as if the deployment were in progress.
+            Kind::DeploymentInterrupted => {
+                releases::unfinished(self.views).all(|release| release.stack.as_str() != name)
+            }
             Kind::BackupOverdue => self.listed(Kind::BackupFailed, name).is_none(),
             Kind::HttpsCertificateExpiring => self.listed(Kind::HttpsCertificateMissing, name).is_none(),
             _ => false,
         }
     }
+}
+
+/// Returns `true` if the current version of a global service or job has failed on a node that is down.
+fn has_failed_on_missing_node(views: &Views, service: &Service) -> bool {
+    let lost =
+        views.tasks_of(&service.id).iter().filter(|task| !task.reachable && !views.removed.contains_key(&task.node));
+    let mut current = lost.filter(|task| task.report.revision == service.revision);
+    service.spec.mode.is_global() && current.any(|task| task.report.state == TaskState::Failed)
 }
 
 /// A job that was started again, or whose run was replaced by the next run, has not succeeded yet.

@@ -132,7 +132,7 @@ struct Transfer {
 
 impl Transfer {
     async fn open(node: &ContainerAccess, name: String, request: FileRequest) -> Result<Self, ApiError> {
-        let target = containers::target(node, &name)?;
+        let target = containers::exec_target(node, &name)?;
         let session = match &target {
             Target::Standalone(container) => {
                 let guard = node.standalone.files(container).await?;

@@ -1,8 +1,11 @@
 //! Handles `/shoal/stacks`, and assigns requests to the deployments that they belong to.
 
 mod groups;
+pub(crate) mod history;
 mod storage;
 pub(crate) mod volumes;
+
+use std::collections::BTreeSet;
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -14,7 +17,7 @@ use shoal_api::timestamp::rfc3339;
 use shoal_api::versions::{DEPLOYMENT_HEADER, OutdatedFile, RollbackAction, RollbackPlan, RollbackStep};
 use shoal_cluster::intent::model::contents::ContentRef;
 use shoal_cluster::intent::model::deployment::rollback::StackRollback;
-use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, is_replaced_since};
+use shoal_cluster::intent::model::deployment::{Deployed, Deployment, Reversal, Undo, is_replaced_since, reversible};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::io::VersionError;
 use shoal_cluster::name::Name;
@@ -93,9 +96,8 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
     let services = views.services.iter().filter(|service| service.spec.is_in_stack(stack)).count();
     let position = views.deployments.positions(stack).pop_last().ok_or_else(|| unrecorded(stack, services))?;
     let deployment = Deployment { stack: stack.clone(), id: position.id };
-    let changes = views.deployments.with_repeated(&deployment);
-    let reversible =
-        views.deployments.reversible(&deployment, &views.encrypted, |name| views.services.named(name.as_str()));
+    let changes = views.deployments.with_continued(&deployment, &views.releases);
+    let reversible = reversible(&changes, &views.encrypted, |name| views.services.named(name.as_str()));
     let in_force = views.services.iter().map(|service| &service.spec);
     let rollback = StackRollback::new(reversible, in_force, &views.secrets, &views.networks);
 
@@ -118,7 +120,15 @@ fn plan(views: &Views, stack: &ObjectName) -> Result<RollbackPlan, ApiError> {
         )));
     }
 
-    Ok(RollbackPlan { deployment: position.id.to_string(), deployed_at: rfc3339(position.started_ms), steps, warnings })
+    let continued: BTreeSet<u64> =
+        changes.iter().map(|undo| undo.position.id).filter(|id| *id != position.id).collect();
+    Ok(RollbackPlan {
+        deployment: position.id.to_string(),
+        deployed_at: rfc3339(position.started_ms),
+        continued: continued.len(),
+        steps,
+        warnings,
+    })
 }
 
 fn unrecorded(stack: &ObjectName, services: usize) -> ApiError {

@@ -199,3 +199,16 @@ fn only_a_drained_node_that_was_stopped_is_in_maintenance() {
         assert_ne!(finding(&views, "node-down", "node-c"), Finding::Works);
     }
 }
+
+#[test]
+fn global_service_does_not_recover_by_losing_the_node_on_which_it_fails() {
+    let mut views = views();
+    views.services[1].spec.mode = shoal_cluster::intent::model::service::Mode::Global;
+    views.assignments = [((views.services[1].id, 1), views.tasks[1].node)].into_iter().collect();
+    let finding = |views: &Views| Findings::new(views, &[], NOW_MS).of("service-degraded", "web");
+    assert_eq!(finding(&views), Finding::Works);
+
+    assert!(!views.tasks[3].reachable);
+    views.tasks[3].report.state = TaskState::Failed;
+    assert_eq!(finding(&views), Finding::Unknown);
+}

@@ -40,7 +40,7 @@ pub(super) fn describe(node: &ContainerAccess, method: &Method, uri: &Uri) -> Op
             )
         }
         Method::HEAD => false,
-        _ if collection == "preview" || (collection, last) == ("stacks", "validate") => false,
+        _ if collection == "preview" || matches!((collection, last), ("stacks", "validate" | "history")) => false,
         _ => !matches!(last, "wait" | "resize") && !matches!(path, "blobs" | "progress" | "validate"),
     };
     if !is_recorded {
