@@ -571,7 +571,7 @@ mod tests {
             "shoal service create",
             "shoal service create --replicas -1 web",
             "shoal service scale",
-            "shoal stack deploy",
+            "shoal stack deploy shop blog",
             "shoal stack rm",
             "shoal secret create key",
         ] {

@@ -3,6 +3,7 @@
 pub(crate) mod deploying;
 pub(crate) mod ordering;
 pub(crate) mod peers;
+pub(crate) mod projects;
 pub(crate) mod rollback;
 pub(crate) mod switching;
 pub(crate) mod volumes;

@@ -7,6 +7,7 @@ pub(crate) mod harness;
 pub(crate) mod hosts;
 pub(crate) mod http;
 pub(crate) mod lab;
+pub(crate) mod laptop;
 pub(crate) mod load;
 pub(crate) mod lone;
 mod machine;

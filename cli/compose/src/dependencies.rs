@@ -110,6 +110,22 @@ pub(super) fn read(
     Ok(dependencies)
 }
 
+/// Gives each service whose completion is awaited the restart policy of Compose, unless it has a condition of its own.
+/// By default, it would run again after each exit.
+pub(super) fn run_awaited_once(dependencies: &Dependencies, specs: &mut [ServiceSpec]) {
+    let completions = dependencies.values().flatten().filter(|dependency| dependency.condition == Condition::Completed);
+    let awaited: BTreeSet<&String> = completions.map(|dependency| &dependency.service).collect();
+
+    for spec in specs {
+        if spec.name.as_ref().is_some_and(|name| awaited.contains(name)) && !is_job(spec) {
+            let task = spec.task_template.get_or_insert_default();
+            // A delay or a number of attempts asks for another attempt after a failure.
+            let default = if task.restart_policy.is_some() { Restart::ON_FAILURE } else { Restart::NONE };
+            task.restart_policy.get_or_insert_default().condition.get_or_insert(default);
+        }
+    }
+}
+
 /// Returns the dependencies in the short or the long syntax, with the service names of the file.
 fn declared(at: &Located<'_>, warn: &mut impl FnMut(String), errors: &mut Vec<ComposeError>) -> Vec<Dependency> {
     let started = |service: String| Dependency { service, condition: Condition::Started, required: true };
@@ -176,9 +192,6 @@ fn caveat(condition: Condition, target: &ServiceSpec) -> Option<&'static str> {
     match condition {
         Condition::Healthy if health_test(target).is_none() => {
             Some("has no `healthcheck`: unless its image has a health check, it is healthy as soon as it runs")
-        }
-        Condition::Completed if restart_condition(target).is_none() && !is_job(target) => {
-            Some("is not a job, so it runs again after each exit: give it `deploy.mode: replicated-job`")
         }
         Condition::Started | Condition::Healthy | Condition::Completed => None,
     }
@@ -282,7 +295,6 @@ mod tests {
     #[test]
     fn questionable_dependencies_only_warn() {
         let healthy = "{ b: { condition: service_healthy } }";
-        let completed = "{ b: { condition: service_completed_successfully } }";
         let scheduled = "deploy: { mode: replicated-job, labels: { shoal.schedule: '@daily' } }";
         for (depends_on, target, kept, warning) in [
             ("[gone]", "init: true", None, "no such service"),
@@ -291,12 +303,26 @@ mod tests {
             ("[b]", scheduled, None, "scheduled job"),
             ("{ b: { restart: true } }", "init: true", Some("Started"), "shoal service restart"),
             (healthy, "init: true", Some("Healthy"), "no `healthcheck`"),
-            (completed, "init: true", Some("Completed"), "is not a job"),
         ] {
             let file = format!("a: {{ image: i, depends_on: {depends_on} }}, b: {{ image: i, {target} }}");
             let (lines, warnings) = read(&[&file]);
             assert_eq!(lines, Vec::from_iter(kept.map(|condition| format!("s_a s_b {condition}"))), "{file}");
             assert!(warnings.len() == 1 && warnings[0].contains(warning), "{file}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn awaited_service_is_not_restarted_after_its_work() {
+        for (keys, expected) in [
+            ("init: true", Some(Restart::NONE)),
+            ("restart: on-failure", Some(Restart::ON_FAILURE)),
+            ("deploy: { restart_policy: { max_attempts: 3 } }", Some(Restart::ON_FAILURE)),
+            ("deploy: { mode: replicated-job }", None),
+        ] {
+            let awaits = "depends_on: { b: { condition: service_completed_successfully } }";
+            let stack = stack(&[&format!("a: {{ image: i, {awaits} }}, b: {{ image: i, {keys} }}")]).unwrap();
+            assert_eq!(stack.services.iter().map(restart_condition).collect::<Vec<_>>(), [None, expected], "{keys}");
+            assert!(stack.warnings.is_empty(), "{keys}");
         }
     }
 

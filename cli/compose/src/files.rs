@@ -206,8 +206,17 @@ impl DataSection {
 
 /// Returns the names that services and their builds list under `secrets`, `configs`, `volumes` or `networks`.
 pub(super) fn names_in<'a>(services: impl Iterator<Item = &'a Value>, key: &str) -> BTreeSet<&'a str> {
+    listed_names(services.flat_map(|service| [&service[key], &service["build"][key]]))
+}
+
+/// Returns the names under `key` that builds use, but no service.
+pub(super) fn only_in_builds<'a>(services: &[&'a Value], key: &str) -> BTreeSet<&'a str> {
+    &names_in(services.iter().copied(), key) - &listed_names(services.iter().map(|service| &service[key]))
+}
+
+fn listed_names<'a>(lists: impl Iterator<Item = &'a Value>) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::new();
-    for listed in services.flat_map(|service| [&service[key], &service["build"][key]]) {
+    for listed in lists {
         names.extend(listed.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));
 
         let items = listed.as_array().into_iter().flatten();

@@ -7,6 +7,7 @@
 //! harmless. See `docs/reference/compose-files.md`.
 
 mod aliases;
+mod budget;
 mod build;
 pub mod capabilities;
 mod dependencies;
@@ -35,7 +36,7 @@ mod tree;
 mod unresolved;
 mod words;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
@@ -52,6 +53,7 @@ pub use networks::{Network, merge_duplicates};
 pub use readings::DockerReadings;
 pub use tree::ComposeError;
 
+use budget::Budget;
 use tree::{Located, invalid};
 use unresolved::Unresolved;
 
@@ -61,6 +63,8 @@ pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 /// The container label that lets setuid programs gain privileges. See `docs/guides/containers.md`.
 pub const NEW_PRIVILEGES: &str = "shoal.new-privileges";
+/// As in Compose, this variable chooses the name of the stack, and then has that name as its value.
+pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 /// Maximum size of a Compose file.
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 
@@ -77,8 +81,14 @@ pub struct Stack {
     pub configs: Vec<SecretOrConfig>,
     /// The images to build, by name. This is empty unless [`ReadContext::build`] is set.
     pub builds: BTreeMap<String, Build>,
-    /// The images that `pull_policy` forbids to pull.
+    /// The images that a service has a `build` key for, whether or not that key was read.
+    pub buildable: BTreeSet<String>,
+    /// The sources of the bind mounts that the files name by a relative path, and so mean as a part of the project.
+    pub project_paths: BTreeSet<String>,
+    /// The images that `pull_policy` forbids to pull, and those that are only named after their service.
     pub unpulled: BTreeSet<String>,
+    /// Whether the files refer to [`NAME_VARIABLE`].
+    pub uses_project_name: bool,
     /// The order in which the services are deployed.
     pub dependencies: Dependencies,
     /// The values that `docker stack deploy` reads differently.
@@ -103,7 +113,7 @@ pub struct ReadContext<'a> {
     pub stack: &'a str,
     /// The absolute path of the Compose file's directory. Relative bind mount sources are resolved against it.
     pub folder: &'a Path,
-    /// Whether the `build` keys are read. Otherwise they are ignored with a warning.
+    /// Whether the `build` keys are read. Otherwise they only name the images.
     pub build: bool,
     /// The selected profiles. `*` selects all.
     pub profiles: &'a [String],
@@ -166,9 +176,58 @@ pub fn preview(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Com
     }
 }
 
+/// Returns the top-level `name` of the last file that has one.
+///
+/// # Errors
+/// Fails if a file is not valid YAML, or if the name needs a variable that is not set.
+pub fn project_name(
+    texts: &[String],
+    variables: &dyn Fn(&str) -> Option<String>,
+) -> Result<Option<String>, ComposeError> {
+    for text in texts.iter().rev() {
+        let mut name = tree::parse(text)?["name"].clone();
+        if name.is_null() {
+            continue;
+        }
+
+        let mut unresolved = Unresolved::default();
+        interpolate::values(&mut name, "name", variables)?;
+        unresolved.take(&mut name);
+        tree::combine(unresolved.errors())?;
+        return Located::root(&name).text().map(Some);
+    }
+    Ok(None)
+}
+
 /// Reads a stack with an empty string for each unset variable. Also returns the errors about such values.
 fn read_with_gaps(texts: &[String], context: &ReadContext<'_>) -> (Result<Stack, ComposeError>, Vec<ComposeError>) {
-    let mut loader = load::Loader::new(context);
+    // Once the budget is spent, variables and files are empty, so that the rest of the work is small.
+    let budget = Budget::default();
+    let uses_project_name = Cell::new(false);
+    let variables = |name: &str| {
+        uses_project_name.update(|uses| uses || name == NAME_VARIABLE);
+        let value = (context.variables)(name)?;
+        Some(if budget.spend(value.len()).is_ok() { value } else { String::new() })
+    };
+    let read = |path: &Path, bytes_max| {
+        budget.check().map_err(io::Error::other)?;
+        (context.read)(path, bytes_max).inspect(|bytes| drop(budget.spend_on_file(bytes.len())))
+    };
+
+    let (stack, unresolved) =
+        read_within(texts, &ReadContext { variables: &variables, read: &read, ..*context }, &budget);
+    if let Err(error) = budget.check() {
+        return (Err(error), Vec::new());
+    }
+    (stack.map(|stack| Stack { uses_project_name: uses_project_name.get(), ..stack }), unresolved)
+}
+
+fn read_within(
+    texts: &[String],
+    context: &ReadContext<'_>,
+    budget: &Budget,
+) -> (Result<Stack, ComposeError>, Vec<ComposeError>) {
+    let mut loader = load::Loader::new(context, budget);
     let file = loader.load(texts);
     let unresolved = RefCell::new(loader.unresolved);
 
@@ -201,7 +260,7 @@ fn convert(
             sections.insert(key, at.entries()?);
             Ok(())
         }
-        // `version` is obsolete. As in Docker, the stack name comes from the command line.
+        // `version` is obsolete, and the caller has chosen the stack's name.
         "version" | "name" => Ok(()),
         _ => Err(at.unknown()),
     });
@@ -231,7 +290,10 @@ fn convert(
     let selected: Vec<&Value> = entries.iter().map(|(_, at)| at.value()).collect();
     let mut objects = |kind: &str| {
         let mut declared = section(kind);
-        let left_out = files::only_in_skipped(&file["services"], &selected, kind);
+        let mut left_out = files::only_in_skipped(&file["services"], &selected, kind);
+        if !context.build {
+            left_out.extend(files::only_in_builds(&selected, kind));
+        }
         declared.retain(|(name, _)| !left_out.contains(name));
         declared
     };
@@ -243,10 +305,14 @@ fn convert(
     errors.extend(network_mode::check_bridge(&entries).err());
 
     let mut builds = BTreeMap::new();
+    let mut buildable = BTreeSet::new();
+    let mut project_paths = BTreeSet::new();
     let mut unpulled = BTreeSet::new();
     let mut scope = service::ServiceContext {
         context,
         builds: &mut builds,
+        buildable: &mut buildable,
+        project_paths: &mut project_paths,
         unpulled: &mut unpulled,
         networks: &mut networks,
         volumes: &volumes,
@@ -268,6 +334,7 @@ fn convert(
 
     aliases::add_links(&entries, &mut services)?;
     let dependencies = dependencies::read(&entries, &services, context, &mut warnings)?;
+    dependencies::run_awaited_once(&dependencies, &mut services);
 
     // Several services can cause the same warning.
     let mut seen = BTreeSet::new();
@@ -283,7 +350,10 @@ fn convert(
         secrets: secrets.needed(),
         configs: configs.needed(),
         builds,
+        buildable,
+        project_paths,
         unpulled,
+        uses_project_name: false,
         dependencies,
         docker_readings,
         skipped,

@@ -2,11 +2,14 @@
 //!
 //! Other files are read through [`ReadContext::read`], so they come from the same machine as the first file.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use serde_json::{Map, Value};
 
+use super::budget::Budget;
 use super::dotenv::FileVariables;
 use super::merge::merge;
 use super::tree::{self, ComposeError, Located, invalid};
@@ -15,14 +18,14 @@ use super::{DockerReadings, FILE_BYTES_MAX, ReadContext, interpolate, paths, tag
 
 /// Maximum length of a chain of `include` and `extends`. This also ends every cycle.
 const DEPTH_MAX: usize = 16;
-/// Maximum total size of the files and services that `include` and `extends` load.
-const LOADED_BYTES_MAX: usize = 16 << 20;
-/// Each load counts as at least this size, which limits their number.
-const LOAD_BYTES_MIN: usize = 4 << 10;
 
 pub(super) struct Loader<'a, 'b> {
     context: &'a ReadContext<'b>,
-    loaded_bytes: usize,
+    budget: &'a Budget,
+    /// The files that services extend, by their path and [`Scope::project`].
+    extended: BTreeMap<(PathBuf, usize), Rc<Value>>,
+    /// The number of projects that have been included.
+    included: usize,
     pub(super) docker_readings: DockerReadings,
     pub(super) unresolved: Unresolved,
 }
@@ -33,6 +36,8 @@ struct Scope<'a> {
     /// The directory at which the file's relative paths start.
     folder: &'a Path,
     variables: &'a dyn Fn(&str) -> Option<String>,
+    /// Identifies `variables`. Each included project has its own.
+    project: usize,
     depth: usize,
 }
 
@@ -46,13 +51,20 @@ impl<'a> Scope<'a> {
 }
 
 impl<'a, 'b> Loader<'a, 'b> {
-    pub(super) fn new(context: &'a ReadContext<'b>) -> Self {
-        Self { context, loaded_bytes: 0, docker_readings: DockerReadings::default(), unresolved: Unresolved::default() }
+    pub(super) fn new(context: &'a ReadContext<'b>, budget: &'a Budget) -> Self {
+        Self {
+            context,
+            budget,
+            extended: BTreeMap::new(),
+            included: 0,
+            docker_readings: DockerReadings::default(),
+            unresolved: Unresolved::default(),
+        }
     }
 
     /// Merges the files that the user has named.
     pub(super) fn load(&mut self, texts: &[String]) -> Result<Value, ComposeError> {
-        let scope = Scope { folder: Path::new("."), variables: self.context.variables, depth: 0 };
+        let scope = Scope { folder: Path::new("."), variables: self.context.variables, project: 0, depth: 0 };
         let mut merged = Value::Object(Map::new());
         for text in texts {
             let file = self.parse(text, scope)?;
@@ -69,6 +81,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         self.docker_readings.add_numbers(&file, text, |service| self.context.scoped(service));
 
         interpolate::values(&mut file, "", scope.variables)?;
+        self.budget.spend_on_tree(&file)?;
         self.unresolved.take_from_references(&mut file);
 
         tags::mark(text, &mut file);
@@ -131,7 +144,8 @@ impl<'a, 'b> Loader<'a, 'b> {
 
         let defaults = self.read_variables(&env_files, at, outer)?;
         let variables = |name: &str| (outer.variables)(name).or_else(|| defaults.get(name));
-        let scope = Scope { variables: &variables, ..outer.enter(&folder, at)? };
+        self.included += 1;
+        let scope = Scope { variables: &variables, project: self.included, ..outer.enter(&folder, at)? };
 
         let mut merged = Value::Object(Map::new());
         for path in &files {
@@ -139,13 +153,14 @@ impl<'a, 'b> Loader<'a, 'b> {
             merge(&mut merged, self.resolve(file, scope).map_err(|error| error.in_file(path))?, "");
         }
         paths::finish_included(&mut merged, &folder, &variables);
+        tags::remove_marks(&mut merged);
         Ok(merged)
     }
 
     /// Returns a service of `services`, merged over the services that it extends.
     fn extend(&mut self, services: &Located<'_>, at: &Located<'_>, scope: Scope<'_>) -> Result<Value, ComposeError> {
+        self.budget.spend_on_tree(at.value())?;
         let mut own = at.value().clone();
-        self.count(own.to_string().len(), at)?;
         let Some(extends) = at.get("extends") else { return Ok(own) };
         if let Some(keys) = own.as_object_mut() {
             keys.remove("extends");
@@ -166,7 +181,7 @@ impl<'a, 'b> Loader<'a, 'b> {
         let mut service = if let Some(path) = path {
             let folder = parent(&path);
             let scope = scope.enter(&folder, &extends)?;
-            let file = self.read_file(&path, &extends, scope)?;
+            let file = self.read_once(&path, &extends, scope)?;
             let services = Located::root(&file).get("services").ok_or_else(missing)?;
             let base = services.get(&name).ok_or_else(missing)?;
             self.extend(&services, &base, scope).map_err(|error| error.in_file(&path))?
@@ -174,12 +189,14 @@ impl<'a, 'b> Loader<'a, 'b> {
             let base = services.get(&name).ok_or_else(missing)?;
             self.extend(services, &base, scope.enter(scope.folder, &extends)?)?
         };
+        // The tags of the base have been applied to its own bases, and must not reach the files before this one.
+        tags::remove_marks(&mut service);
         merge(&mut service, own, "");
         Ok(service)
     }
 
     fn read_variables(
-        &mut self,
+        &self,
         files: &[PathBuf],
         at: &Located<'_>,
         outer: Scope<'_>,
@@ -193,29 +210,25 @@ impl<'a, 'b> Loader<'a, 'b> {
         Ok(variables)
     }
 
-    fn read_file(&mut self, path: &Path, at: &Located<'_>, scope: Scope<'_>) -> Result<Value, ComposeError> {
-        let text = self.read_text(path, at)?;
-        let file = self.parse(&text, scope).map_err(|error| error.in_file(path))?;
-        // Aliases and variables can make a file much larger than its text.
-        self.count(file.to_string().len(), at)?;
-        Ok(file)
+    fn read_once(&mut self, path: &Path, at: &Located<'_>, scope: Scope<'_>) -> Result<Rc<Value>, ComposeError> {
+        let key = (paths::normalize(path), scope.project);
+        if !self.extended.contains_key(&key) {
+            let file = self.read_file(path, at, scope)?;
+            self.extended.insert(key.clone(), Rc::new(file));
+        }
+        Ok(Rc::clone(&self.extended[&key]))
     }
 
-    fn read_text(&mut self, path: &Path, at: &Located<'_>) -> Result<String, ComposeError> {
+    fn read_file(&mut self, path: &Path, at: &Located<'_>, scope: Scope<'_>) -> Result<Value, ComposeError> {
+        let text = self.read_text(path, at)?;
+        self.parse(&text, scope).map_err(|error| error.in_file(path))
+    }
+
+    fn read_text(&self, path: &Path, at: &Located<'_>) -> Result<String, ComposeError> {
         let shown = path.display();
         let bytes = (self.context.read)(path, FILE_BYTES_MAX);
         let bytes = bytes.map_err(|error| invalid(at, format!("cannot read {shown}: {error}")))?;
-        self.count(bytes.len(), at)?;
         shoal_api::text::decode(&bytes).map_err(|why| invalid(at, format!("{shown} {why}")))
-    }
-
-    fn count(&mut self, bytes: usize, at: &Located<'_>) -> Result<(), ComposeError> {
-        self.loaded_bytes += bytes.max(LOAD_BYTES_MIN);
-        if self.loaded_bytes > LOADED_BYTES_MAX {
-            let limit = LOADED_BYTES_MAX >> 20;
-            return Err(invalid(at, format!("`include` and `extends` load more than {limit} MiB: split the stack")));
-        }
-        Ok(())
     }
 }
 

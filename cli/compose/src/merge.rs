@@ -110,8 +110,9 @@ fn identities(key: &str, item: &Value) -> Vec<String> {
     let item = &unresolved::unmarked(item);
     let at = Located::root(item);
     let place = |port: &EndpointPortConfig| {
-        let number = port.published_port.or(port.target_port).unwrap_or_default();
-        format!("{number}/{:?}", port.protocol)
+        // A port whose number the cluster chooses competes with no published port.
+        let unpublished_target = if port.published_port.is_none() { port.target_port } else { None };
+        format!("{:?}:{unpublished_target:?}/{:?}", port.published_port, port.protocol)
     };
     let identities = match key {
         "ports" => ports::read(&at).ok().map(|ports| ports.iter().map(place).collect()),

@@ -69,9 +69,10 @@ impl Volumes {
         }
 
         if mount.typ == Some(MountType::BIND) {
+            let is_in_project = project_path(at, context).is_some();
             let source = mount.source.as_deref().map(|source| on_node(source, context));
             let options = mount.bind_options.unwrap_or_default();
-            if options.create_mountpoint == Some(true) {
+            if options.create_mountpoint == Some(true) && !is_in_project {
                 let path = source.as_deref().unwrap_or_default();
                 warnings.push(format!(
                     "bind mount {path}: `create_host_path` is ignored: the path must exist on each node"
@@ -111,6 +112,14 @@ fn on_node(source: &str, context: &ReadContext<'_>) -> String {
 pub(super) fn target(at: &Located<'_>) -> Option<String> {
     let read = if at.is_map() { long } else { short };
     read(at, &mut Vec::new()).ok()?.target
+}
+
+/// Returns the absolute source of an item of a service's `volumes`, if the item has a relative path.
+pub(super) fn project_path(at: &Located<'_>, context: &ReadContext<'_>) -> Option<String> {
+    let read = if at.is_map() { long } else { short };
+    let mount = read(at, &mut Vec::new()).ok()?;
+    let source = mount.source.filter(|source| mount.typ == Some(MountType::BIND) && !source.starts_with(['/', '~']))?;
+    Some(on_node(&source, context))
 }
 
 /// Keeps only the last of several mounts at one target, as Compose does.

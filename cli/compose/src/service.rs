@@ -29,6 +29,8 @@ use crate::security::{set_apparmor, set_seccomp};
 pub(super) struct ServiceContext<'a, 'b> {
     pub(super) context: &'a ReadContext<'b>,
     pub(super) builds: &'a mut BTreeMap<String, Build>,
+    pub(super) buildable: &'a mut BTreeSet<String>,
+    pub(super) project_paths: &'a mut BTreeSet<String>,
     pub(super) unpulled: &'a mut BTreeSet<String>,
     pub(super) networks: &'a mut Networks,
     pub(super) volumes: &'a Volumes,
@@ -73,10 +75,7 @@ pub(super) fn read(
     let covers_shared_memory = mounts::covers_shared_memory(at);
     tree::each(at, &mut errors, |key, at| {
         match key {
-            "build" if scope.context.build => build = (!at.is_null()).then_some(at),
-            "build" => {
-                scope.warnings.push(format!("service {name}: `build` is ignored: pass --build to build the image"))
-            }
+            "build" => build = (!at.is_null()).then_some(at),
             "pull_policy" if at.text().is_ok_and(|policy| policy == "never" || policy == "build") => may_pull = false,
             "container_name" if at.is_null() => {}
             "container_name" => container_name = at.text()?,
@@ -91,6 +90,8 @@ pub(super) fn read(
             "volumes" => {
                 let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings, scope.harmless);
                 let mounts = tree::collect_all(at.items()?.iter().map(mount))?;
+                let paths = at.items()?.into_iter().filter_map(|at| mounts::project_path(&at, scope.context));
+                scope.project_paths.extend(paths);
                 draft.container.mounts.get_or_insert_default().extend(mounts::last_per_target(mounts, scope.warnings));
             }
             "shm_size" if covers_shared_memory => {
@@ -113,8 +114,13 @@ pub(super) fn read(
     }
     if let Some(at) = &build {
         let default_name = format!("{}-{name}", scope.context.stack).to_lowercase();
+        // A registry's image with that name would be a stranger's.
+        may_pull &= draft.container.image.is_some();
         let image = draft.container.image.get_or_insert(default_name);
-        errors.extend(build::add(image, at, scope.context, scope.secrets, scope.builds).err());
+        scope.buildable.insert(image.clone());
+        if scope.context.build {
+            errors.extend(build::add(image, at, scope.context, scope.secrets, scope.builds).err());
+        }
     }
 
     if !may_pull {
@@ -141,7 +147,7 @@ pub(super) fn read(
     aliases::add_container_name(&mut spec, &container_name);
 
     if !has_image {
-        errors.push(invalid(at, "has no image: set `image`, or set `build` and pass --build"));
+        errors.push(invalid(at, "has no image: set `image` or `build`"));
     } else if let Err(reason) = (scope.context.check)(&spec) {
         errors.push(invalid(at, reason));
     }

@@ -8,6 +8,7 @@ use bollard::models::{EndpointPortConfigProtocolEnum as Protocol, MountType, Ser
 
 use super::*;
 
+mod large_files;
 mod restrictions;
 mod single_machine;
 mod variables;
@@ -433,7 +434,7 @@ fn errors_include_the_key_path() {
             "services.web.deploy.replicas: expected a whole number",
         ),
         ("services: { web: { image: a, deploy: { replicas: -1 } } }", "not negative"),
-        ("services: { web: { build: . } }", "services.web: has no image"),
+        ("services: { web: { init: true } }", "services.web: has no image"),
         ("services: { web: { image: a, ports: ['x:80'] } }", "services.web.ports[0]: \"x\" is not a port"),
         ("services: { web: { image: a, ports: ['1-2:1-3'] } }", "differ in length"),
         ("services: { web: { image: a, volumes: ['data:/x'] } }", "\"data\" is not declared"),
@@ -494,6 +495,8 @@ fn build_secrets_stay_out_of_the_cluster() {
     let stack = built(&[text, "secrets: { token: { content: hunter2 }, both: { content: x } }"]).unwrap();
 
     assert_eq!(stack.builds["shop-a"].secrets.0["npm"], b"hunter2");
+    let unset = "secrets: { token: { environment: UNSET }, both: { content: x } }";
+    assert_eq!(read(&[text.to_owned(), unset.to_owned()], &context(&files)).unwrap().secrets, stack.secrets);
     assert_eq!(stack.secrets.iter().map(|secret| &secret.name).collect::<Vec<_>>(), ["shop_both"]);
     assert!(built(&[text, "secrets: { token: { external: true }, both: { content: x } }"]).is_err());
 }

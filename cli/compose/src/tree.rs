@@ -10,13 +10,12 @@ use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 use shoal_api::units::{parse_duration, parse_memory, parse_mode};
 
 use super::FILE_BYTES_MAX;
+use super::budget::{EXPANDED_BYTES_MAX, VALUE_BYTES};
 
 /// An integer with at most this many characters fits into 64 bits.
 const SHORT_NUMBER_CHARS: usize = 18;
 /// Maximum nesting depth of a file.
 const DEPTH_MAX: usize = 32;
-/// Maximum number of values in a file. Each use of an alias adds its values again.
-const NODES_MAX: usize = 100_000;
 
 /// The reason why a Compose file cannot be used. Nothing has been changed in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +23,12 @@ pub enum ComposeError {
     /// The file is not valid YAML or exceeds a size limit.
     #[error("not a valid YAML file: {0}")]
     Yaml(String),
+    #[error(
+        "the files expand to more than {} MiB with their aliases, variables, port ranges and other files: split the \
+         stack",
+        EXPANDED_BYTES_MAX >> 20
+    )]
+    TooLarge,
     /// A value is invalid, missing or not supported.
     #[error("{path}: {reason}")]
     Value {
@@ -116,24 +121,7 @@ pub(super) fn parse(text: &str) -> Result<Value, ComposeError> {
     }
 
     let text = &with_quoted_long_numbers(text);
-    let read = |duplicate_keys| {
-        let options = serde_saphyr::options! {
-            leading_zero_numbers_as_strings: true,
-            lowercase_radix_prefixes_only: true,
-            strict_booleans: true,
-            duplicate_keys: duplicate_keys,
-            budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX },
-        };
-        serde_saphyr::from_multiple_with_options::<Value>(text, options).map_err(|error| error.to_string())
-    };
-    let documents = read(DuplicateKeyPolicy::Error).map_err(|error| match read(DuplicateKeyPolicy::LastWins) {
-        Ok(_) => {
-            // The rest is advice for the parser's callers, and lines of the file, whose values may be secrets.
-            let details = error.split([',', '\n']).next().unwrap_or_default().trim_prefix("error: ");
-            ComposeError::Yaml(format!("a key is defined twice, so one value would be lost: merge them ({details})"))
-        }
-        Err(error) => ComposeError::Yaml(shoal_api::text::with_cause(text, &error)),
-    })?;
+    let documents = documents(text, DuplicateKeyPolicy::Error).map_err(|error| explain(text, &error))?;
 
     let mut documents = documents.into_iter().filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
@@ -144,10 +132,43 @@ pub(super) fn parse(text: &str) -> Result<Value, ComposeError> {
     Ok(first)
 }
 
-/// Quotes the integers that are too large for the tree, such as keys and IDs, so that they keep all digits.
+fn documents(text: &str, duplicate_keys: DuplicateKeyPolicy) -> Result<Vec<Value>, Box<serde_saphyr::Error>> {
+    // The parser stops before a single file has used more than the budget of all files.
+    let values_max = EXPANDED_BYTES_MAX / VALUE_BYTES;
+    let options = serde_saphyr::options! {
+        leading_zero_numbers_as_strings: true,
+        lowercase_radix_prefixes_only: true,
+        strict_booleans: true,
+        duplicate_keys: duplicate_keys,
+        budget: serde_saphyr::budget! {
+            max_depth: DEPTH_MAX,
+            max_nodes: values_max,
+            max_aliases: values_max,
+            max_anchors: values_max,
+            max_merge_keys: values_max,
+            max_total_scalar_bytes: EXPANDED_BYTES_MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+    };
+    serde_saphyr::from_multiple_with_options(text, options).map_err(Box::new)
+}
+
+fn explain(text: &str, error: &serde_saphyr::Error) -> ComposeError {
+    match documents(text, DuplicateKeyPolicy::LastWins) {
+        Ok(_) => {
+            // The rest is advice for the parser's callers, and lines of the file, whose values may be secrets.
+            let error = error.to_string();
+            let details = error.split([',', '\n']).next().unwrap_or_default().trim_prefix("error: ");
+            ComposeError::Yaml(format!("a key is defined twice, so one value would be lost: merge them ({details})"))
+        }
+        Err(error) => ComposeError::Yaml(shoal_api::text::with_cause(text, &error.to_string())),
+    }
+}
+
+/// Quotes the numbers that are too large for the tree, such as keys and IDs, so that they keep all digits.
 fn with_quoted_long_numbers(text: &str) -> String {
     let is_too_large = |value: &str| {
-        value.len() > SHORT_NUMBER_CHARS
+        (value.len() > SHORT_NUMBER_CHARS || value.contains(['e', 'E']))
             && value.starts_with(|first: char| first.is_ascii_digit() || first == '-' || first == '+')
             && value.bytes().skip(1).all(|byte| byte.is_ascii_hexdigit() || b"xo_".contains(&byte))
             && serde_saphyr::from_str::<Value>(value).is_err()

@@ -281,6 +281,9 @@ Examples:
 
 pub(super) const STACK_DEPLOY: &str = "\
 Examples:
+  # Build and deploy the project in this directory, under the name that Docker Compose gives it
+  shoal stack deploy --build
+
   # Deploy or update the stack named shop
   shoal stack deploy -c compose.yaml shop
 
@@ -300,6 +303,14 @@ Examples:
 
   # Undo the last deployment
   shoal stack rollback shop";
+
+pub(super) const STACK_HISTORY: &str = "\
+Examples:
+  # List the deployments of the project in this directory
+  shoal stack history
+
+  # Show the exact times and all changes for the stack shop
+  shoal stack history --no-trunc shop";
 
 pub(super) const STACK_LOGS: &str = "\
 Examples:

@@ -9,6 +9,7 @@ use shoal_client::Client;
 use shoal_client::options::Process;
 
 use super::session::{Session, exit_code};
+use super::stack;
 
 #[derive(Debug, Args)]
 pub struct ExecArgs {
@@ -56,7 +57,7 @@ pub(super) async fn run(args: ExecArgs, client: &Client) -> anyhow::Result<ExitC
         cmd: Some(args.command),
         detach_keys: None,
     };
-    let id = client.create_exec(&args.task, &config).await?.id;
+    let id = client.create_exec(&stack::in_project(&args.task, client).await, &config).await?.id;
     if args.detach {
         client.start_exec_detached(&id).await?;
         return Ok(ExitCode::SUCCESS);

@@ -50,7 +50,7 @@ use super::output::Output;
 use super::upgrade;
 use crate::logins;
 pub(super) use goal::Goal;
-pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
+pub(super) use list::{TaskListArgs, all_services, services, services_with_releases, tasks_of, tasks_where};
 pub(super) use mode::is_job;
 use mode::set_replicas;
 pub(super) use options::{labels, ulimit};

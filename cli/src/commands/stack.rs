@@ -13,14 +13,21 @@ pub(super) mod diff;
 mod existing;
 mod files;
 mod guard;
+mod history;
 mod name;
 mod order;
+mod paths;
 mod plan;
+mod project;
 mod query;
+mod remove;
+mod renamed;
 mod rollback;
 mod rollout;
+mod short_names;
 mod shortfalls;
 mod sources;
+mod specs;
 mod step;
 mod variables;
 mod volumes;
@@ -38,11 +45,12 @@ use shoal_compose::NAMESPACE_LABEL;
 use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
-use super::objects::{Failures, ListArgs};
+use super::objects::ListArgs;
 use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::remote::target::TargetArgs;
 use name::StackName;
+pub(super) use short_names::in_project;
 #[cfg(feature = "node")]
 pub(super) use {files::read_with, sources::SourceArgs};
 
@@ -74,13 +82,16 @@ pub enum StackClientCommand {
     /// pruned services are created again. Jobs do not run again. Each further rollback undoes one more deployment.
     #[command(after_help = examples::STACK_ROLLBACK)]
     Rollback(rollback::RollbackArgs),
+    /// List the last deployments of a stack, with their author, Git commit, changes and result.
+    #[command(after_help = examples::STACK_HISTORY)]
+    History(history::HistoryArgs),
     /// Fetch the logs of a stack's services from all nodes, in chronological order.
     #[command(after_help = examples::STACK_LOGS)]
     Logs {
         #[command(flatten)]
         how: TaskLogsArgs,
-        /// Stack name.
-        stack: StackName,
+        /// Stack name. It is optional in the directory of a project.
+        stack: Option<StackName>,
         /// Service names, with or without the stack's prefix [default: all services].
         #[arg(value_name = "SERVICE")]
         services: Vec<String>,
@@ -92,30 +103,27 @@ pub enum StackClientCommand {
     Ps {
         #[command(flatten)]
         how: TaskListArgs,
-        /// Stack name.
-        stack: StackName,
+        /// Stack name [default: the name of the project in this directory].
+        stack: Option<StackName>,
     },
-    /// List the services of a stack.
+    /// List the services of a stack, with the release that each of them runs.
     Services {
         #[command(flatten)]
         list: ListArgs,
-        /// Stack name.
-        stack: StackName,
+        /// Stack name [default: the name of the project in this directory].
+        stack: Option<StackName>,
     },
     /// Remove stacks, including their services, secrets, configs and networks.
     #[command(visible_aliases = ["remove", "down"])]
-    Rm {
-        /// Stack names.
-        #[arg(required = true, value_name = "STACK")]
-        stacks: Vec<StackName>,
-    },
+    Rm(remove::RemoveArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct DeployArgs {
     #[command(flatten)]
     sources: sources::SourceArgs,
-    /// Build the images of the services that have a `build` key before deploying.
+    /// Build the images of the services that have a `build` key before deploying. Without this option, such a
+    /// service keeps its image, and only the missing image of a new service is built.
     #[arg(long)]
     build: bool,
     /// Remove services, networks, secrets and configs that the files no longer declare.
@@ -124,16 +132,18 @@ pub struct DeployArgs {
     /// Print the changes, and have the node check them without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// Policy for resolving image tags to digests.
-    #[arg(long, value_enum, value_name = "WHEN", default_value_t = ResolveImage::Always)]
-    resolve_image: ResolveImage,
+    /// Policy for resolving image tags to digests [default: `changed` for images with a `build` key, otherwise
+    /// `always`].
+    #[arg(long, value_enum, value_name = "WHEN")]
+    resolve_image: Option<ResolveImage>,
     /// Ignored, for compatibility with Docker. Registry credentials are always sent to the node that runs the command.
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Stack name, which is used as a prefix for the names of the stack's objects.
-    stack: StackName,
+    /// Stack name, which is used as a prefix for the names of the stack's objects [default: $COMPOSE_PROJECT_NAME, the
+    /// `name` in the files, or the name of their directory].
+    stack: Option<StackName>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -163,25 +173,43 @@ async fn run_on_node(command: StackClientCommand, client: &Client, output: &mut 
     match command {
         StackClientCommand::Deploy(args) => deploy::run(&args, client, output).await,
         StackClientCommand::Rollback(args) => rollback::run(&args, client, output).await,
-        StackClientCommand::Logs { how, stack, services } => {
+        StackClientCommand::History(args) => history::run(&args, client, output).await,
+        StackClientCommand::Logs { how, stack, mut services } => {
             output.end_with_reader();
+            let stack = stack_of_logs(stack, &mut services, client).await?;
             let ids = service_ids(&stack, &services, client).await?;
             logs::merge::services(&ids, &how, client, output).await
         }
         StackClientCommand::Ls(format) => list(&format, client, output).await,
-        StackClientCommand::Ps { how, stack } => match query::services(&stack, client).await? {
-            services if services.is_empty() => Ok(report_empty(&stack, output)),
-            services => service::tasks_of(services, &how, client, output).await,
-        },
-        StackClientCommand::Services { mut list, stack } => {
-            if query::services(&stack, client).await?.is_empty() {
-                return Ok(report_empty(&stack, output));
+        StackClientCommand::Ps { how, stack } => {
+            let stack = project::stack_name(stack.as_ref())?;
+            match query::services(&stack, client).await? {
+                services if services.is_empty() => Ok(report_empty(&stack, output)),
+                services => service::tasks_of(services, &how, client, output).await,
             }
-            list.filter.add("label", &format!("{NAMESPACE_LABEL}={stack}"));
-            service::services(&list, client, output).await
         }
-        StackClientCommand::Rm { stacks } => remove(&stacks, client, output).await,
+        StackClientCommand::Services { list, stack } => {
+            history::services(&project::stack_name(stack.as_ref())?, list, client, output).await
+        }
+        StackClientCommand::Rm(args) => remove::run(&args, client, output).await,
     }
+}
+
+/// Returns the stack of `stack logs`. In a project's directory, a first argument that names no stack is a service.
+async fn stack_of_logs(
+    first: Option<StackName>,
+    services: &mut Vec<String>,
+    client: &Client,
+) -> anyhow::Result<StackName> {
+    let Some(first) = first else { return project::stack_name(None) };
+    if query::services(&first, client).await?.is_empty()
+        && let Ok(project) = project::stack_name(None)
+        && project != first
+    {
+        services.insert(0, first.to_string());
+        return Ok(project);
+    }
+    Ok(first)
 }
 
 /// Returns the IDs of the named services of a stack, or of all its services if `names` is empty.
@@ -203,24 +231,6 @@ async fn service_ids(stack: &StackName, names: &[String], client: &Client) -> an
 fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
     output.note(&format!("Nothing found in stack: {stack}"));
     ExitCode::SUCCESS
-}
-
-async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut failures = Failures::default();
-    for stack in stacks {
-        let existing = query::objects_of(stack, client).await?;
-        let steps = plan::removal(&existing, stack.as_str());
-        if steps.is_empty() {
-            let _ = report_empty(stack, output);
-        }
-        for step in steps {
-            output.line(&format!("Removing {} {}", step.kind.word(), step.name))?;
-            if let Err(error) = apply::remove(&step, client, output).await {
-                failures.add(error, output);
-            }
-        }
-    }
-    failures.done()
 }
 
 async fn list(format: &FormatArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

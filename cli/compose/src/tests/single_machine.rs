@@ -126,8 +126,8 @@ fn cycles_and_large_expansions_fail() {
         ("services: { a: { extends: b }, b: { extends: a } }", "cycle"),
         ("services: { a: { extends: { file: own.yml, service: a } } }", "cycle"),
         ("include: [own.yml]", "cycle"),
-        (&wide("wide.yml"), "more than 16 MiB"),
-        (&copies, "more than 16 MiB"),
+        (&wide("wide.yml"), "more than 64 MiB"),
+        (&copies, "more than 64 MiB"),
     ] {
         let error = project(&[("own.yml", text), ("wide.yml", &wide("empty.yml")), ("empty.yml", "")]).unwrap_err();
         assert!(error.to_string().contains(part), "{error}");
@@ -325,4 +325,44 @@ fn published_port_zero_is_chosen_by_the_cluster() {
 fn command_keeps_escapes_and_quoted_hashes() {
     let service = with_keys(r##"command: 'printf "a\n" ''b\n'' c\\n d#e "#f"'"##);
     assert_eq!(service["TaskTemplate"]["ContainerSpec"]["Args"], json!(["printf", "a\n", "b\\n", "c\\n", "d#e", "#f"]));
+}
+
+#[test]
+fn port_without_a_number_replaces_no_published_port() {
+    let (base, over) =
+        ("services: { a: { image: i, ports: ['80:8080', '81'] } }", "services: { a: { ports: [80, 81] } }");
+    let stack = built(&[base, over]).unwrap();
+
+    let ports = service(&stack, "shop_a").endpoint_spec.unwrap().ports.unwrap();
+    let ports: Vec<_> = ports.iter().map(|port| (port.published_port, port.target_port.unwrap())).collect();
+    assert_eq!(ports, [(Some(80), 8080), (None, 80), (None, 81)]);
+}
+
+#[test]
+fn tag_ends_with_its_file() {
+    let common = "services: { dev: { image: i, environment: [DEBUG=1] }, \
+                  web: { extends: dev, environment: !override [LOG=warn] } }";
+    let files = |path: &Path, _| match path.file_name() {
+        Some(name) if name == "common.yml" => Ok(common.as_bytes().to_vec()),
+        _ => Err(io::ErrorKind::NotFound.into()),
+    };
+
+    for over in ["services: { web: { extends: { file: common.yml, service: web } } }", "include: [common.yml]"] {
+        let texts = ["services: { web: { image: i, environment: [DATABASE=db] } }".to_owned(), over.to_owned()];
+        let stack = read(&texts, &context(&files)).unwrap();
+        assert_eq!(container(&service(&stack, "shop_web")).env.unwrap(), ["DATABASE=db", "LOG=warn"], "{over}");
+    }
+}
+
+#[test]
+fn commit_id_that_looks_like_a_huge_number_stays_text() {
+    let stack = stack("services: { a: { image: i, environment: { COMMIT: 12e34567 } } }").unwrap();
+    assert_eq!(container(&service(&stack, "shop_a")).env.unwrap(), ["COMMIT=12e34567"]);
+}
+
+#[test]
+fn only_relative_paths_belong_to_the_project() {
+    let mounts = "['./a/:/a', '../b:/b:ro', '/srv/shop/c:/c', { type: bind, source: d, target: /d }]";
+    let stack = stack(&format!("services: {{ a: {{ image: i, volumes: {mounts} }} }}")).unwrap();
+    assert_eq!(Vec::from_iter(stack.project_paths), ["/srv/b", "/srv/shop/a", "/srv/shop/d"]);
 }

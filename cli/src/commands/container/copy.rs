@@ -20,6 +20,7 @@ use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use crate::commands::output::Output;
 use crate::commands::pack::{self};
+use crate::commands::stack;
 use unpack::Destination;
 
 #[derive(Debug, Args)]
@@ -30,9 +31,9 @@ pub struct CopyArgs {
     /// If the source is a symbolic link, copy its target.
     #[arg(short = 'L', long)]
     follow_link: bool,
-    /// CONTAINER:PATH, a local path, or `-` to read a tar archive from standard input.
+    /// CONTAINER:PATH, SERVICE:PATH, a local path, or `-` to read a tar archive from standard input.
     source: String,
-    /// CONTAINER:PATH, a local path, or `-` to write a tar archive to standard output.
+    /// CONTAINER:PATH, SERVICE:PATH, a local path, or `-` to write a tar archive to standard output.
     destination: String,
 }
 
@@ -71,8 +72,14 @@ pub(super) async fn run(args: &CopyArgs, client: &Client, output: &mut Output) -
         (Some(Remote { path: "", .. }), None) | (None, Some(Remote { path: "", .. })) => {
             bail!("the path in the container is missing: write CONTAINER:PATH")
         }
-        (Some(source), None) => download(&source, args, client, output).await?,
-        (None, Some(destination)) => upload(&destination, args, client).await?,
+        (Some(source), None) => {
+            let container = &stack::in_project(source.container, client).await;
+            download(&Remote { container, ..source }, args, client, output).await?;
+        }
+        (None, Some(destination)) => {
+            let container = &stack::in_project(destination.container, client).await;
+            upload(&Remote { container, ..destination }, args, client).await?;
+        }
         (Some(_), Some(_)) => bail!("cannot copy between containers: use `shoal cp A:PATH - | shoal cp - B:DIRECTORY`"),
         (None, None) => bail!("the source or the destination must be in a container: write CONTAINER:PATH"),
     }
@@ -94,9 +101,9 @@ async fn upload(destination: &Remote<'_>, args: &CopyArgs, client: &Client) -> a
     let is_directory = source.symlink_metadata().with_context(cannot_read)?.is_dir();
 
     let existing = destination.stat(&target, client).await?.map(|stat| stat.is_directory());
-    if existing.is_none() {
-        // Report a missing container instead of a missing directory.
-        client.container(container).await?;
+    if existing.is_none() && destination.stat("/", client).await?.is_none() {
+        // Report a missing container instead of a missing directory. Only a download has the node's message.
+        drop(client.download_path(container, "/").await?);
     }
     let (directory, name) = place(args, &args.source, is_directory, Path::new(&target), existing)?;
 

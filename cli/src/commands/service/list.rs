@@ -1,6 +1,6 @@
 //! `shoal service ls` and `shoal service ps` print the same tables as Docker.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::process::ExitCode;
 
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as PublishMode, Service, Task, TaskState};
@@ -56,6 +56,16 @@ pub(in crate::commands) async fn services(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
+    services_with_releases(args, None, client, output).await
+}
+
+/// Lists services. `releases` adds a column, with the text for each service by its name.
+pub(in crate::commands) async fn services_with_releases(
+    args: &ListArgs,
+    releases: Option<&BTreeMap<String, String>>,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
     let filters = args.filter.filters();
     let mut services = client.services_with_status(&filters).await?;
     services.sort_by_key(name);
@@ -76,7 +86,17 @@ pub(in crate::commands) async fn services(
         ("IMAGE", "Image"),
         ("PORTS", "Ports"),
     ];
-    let _ = args.print(columns, 0, &rows, output)?;
+    let _ = match releases {
+        None => args.print(columns, 0, &rows, output)?,
+        Some(releases) => {
+            let with_release = |row: [String; 6]| {
+                let release = releases.get(&row[1]).map_or("-", String::as_str).to_owned();
+                appended(row, release)
+            };
+            let rows: Vec<_> = rows.into_iter().map(with_release).collect();
+            args.print(appended(columns, ("RELEASE", "Release")), 0, &rows, output)?
+        }
+    };
     if args.is_plain() {
         schedule::print_table(&services, &filters, client, output).await?;
     }
@@ -85,6 +105,10 @@ pub(in crate::commands) async fn services(
         output.warning(warning);
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn appended<T>([id, name, mode, replicas, image, ports]: [T; 6], last: T) -> [T; 7] {
+    [id, name, mode, replicas, image, ports, last]
 }
 
 fn name(service: &Service) -> String {

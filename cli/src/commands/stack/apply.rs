@@ -7,6 +7,7 @@ use std::time::Instant;
 use anyhow::Context;
 use shoal_api::error::ErrorCode;
 use shoal_client::{Client, ClientError};
+use shoal_cluster::intent::model::release::{ReleaseEvent, ReleasePlan};
 use shoal_compose::Stack;
 
 use super::existing::Existing;
@@ -15,7 +16,7 @@ use super::step::{Change, Step};
 use super::writer::Writer;
 use crate::commands::objects::{Failures, ObjectKind};
 use crate::commands::output::Output;
-use crate::commands::service::{Reloading, WaitArgs};
+use crate::commands::service::{Exit, Reloading, WaitArgs};
 
 /// A planned deployment.
 pub(super) struct Deployment<'a> {
@@ -40,37 +41,65 @@ impl Deployment<'_> {
         self.remove_unused(writer.failures, client, output).await.map(drop)
     }
 
-    /// Executes all steps and waits until the services are running.
-    pub(super) async fn run(&self, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    /// Executes all steps, waits until the services are running, and records the result in the stack's history.
+    pub(super) async fn run(
+        &self,
+        plan: ReleasePlan,
+        client: &Client,
+        output: &mut Output,
+    ) -> anyhow::Result<ExitCode> {
+        let client = &client.in_deployment(self.name);
+        client.record_release(self.name, &ReleaseEvent::Started(plan)).await?;
+        let exit = self.execute(client, output).await;
+
+        // Without an end, the stage that the deployment has reached says whether the cluster can finish it alone.
+        let end = match exit {
+            Ok(Exit::Succeeded) if self.wait.detach => None,
+            Ok(Exit::Succeeded) => Some(ReleaseEvent::Succeeded),
+            Ok(Exit::Interrupted | Exit::TimedOut) => None,
+            Ok(Exit::Failed) | Err(_) => Some(ReleaseEvent::Failed),
+        };
+        if let Some(end) = end
+            && let Err(error) = client.record_release(self.name, &end).await
+            && exit.is_ok()
+        {
+            output.warning(format!("the result is missing from `shoal stack history`: {error}"));
+        }
+        Ok(exit?.into())
+    }
+
+    async fn execute(&self, client: &Client, output: &mut Output) -> anyhow::Result<Exit> {
         let Self { name, stack, existing, steps, wait } = self;
-        let client = &client.in_deployment(name);
         let reloading = if wait.detach { Vec::new() } else { reloading(steps, existing, client).await? };
         let mut writer = Writer::new(name, stack, existing, wait.detach, client);
         let services = self.prepare(&mut writer, output).await?;
 
-        let mut code = if wait.detach {
+        let mut exit = if wait.detach {
             self.write_at_once(services, &mut writer, output).await?;
-            ExitCode::SUCCESS
+            client.record_release(name, &ReleaseEvent::Written).await?;
+            Exit::Succeeded
         } else {
             Rollout::new(services, name, stack, existing, *wait, client).run(&mut writer, output).await?
         };
 
         let deployed_at = Instant::now();
         for service in &reloading {
-            if code == ExitCode::SUCCESS {
-                code = service.watch("its files", deployed_at, wait.timeout, client, output).await?;
+            if exit == Exit::Succeeded {
+                let code = service.watch("its files", deployed_at, wait.timeout, client, output).await?;
+                let known = [Exit::Succeeded, Exit::Interrupted].into_iter().find(|exit| code == (*exit).into());
+                exit = known.unwrap_or(Exit::Failed);
             }
         }
 
-        if code != ExitCode::SUCCESS {
+        if exit != Exit::Succeeded {
             if writer.has_unpruned() || steps.iter().any(is_late) {
                 output
                     .note("Unused objects were not removed. When the stack is running, deploy it again with --prune.");
             }
             let _ = writer.failures.done()?;
-            return Ok(code);
+            return Ok(exit);
         }
-        self.remove_unused(writer.failures, client, output).await
+        self.remove_unused(writer.failures, client, output).await.map(|_| exit)
     }
 
     /// Executes or queues the steps that precede the services. Returns the steps that deploy a service.

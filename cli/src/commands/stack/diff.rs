@@ -17,10 +17,23 @@ use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
 use shoal_compose::capabilities;
 
+use super::specs::container;
 use crate::commands::service::is_job;
 
 /// The fields in which zero has a different meaning than an absent value.
 const ZERO_IS_MEANINGFUL: [&str; 2] = ["Replicas", "Parallelism"];
+
+pub(super) const ENVIRONMENT: &str = "TaskTemplate.ContainerSpec.Env";
+
+/// Returns the names of the variables that are added, changed or removed. Their values may be passwords.
+pub(super) fn changed_variables(file: &ServiceSpec, current: &ServiceSpec) -> Vec<String> {
+    let [file, current] = [file, current].map(|spec| -> BTreeSet<&String> {
+        container(spec).into_iter().flat_map(|container| container.env.iter().flatten()).collect()
+    });
+    let names: BTreeSet<&str> =
+        file.symmetric_difference(&current).filter_map(|entry| entry.split('=').next()).collect();
+    names.into_iter().map(str::to_owned).collect()
+}
 
 /// Returns the paths of the fields that differ, such as `TaskTemplate.ContainerSpec.Env`.
 pub(in crate::commands) fn differences(file: &ServiceSpec, current: &ServiceSpec) -> Vec<String> {

@@ -1,22 +1,19 @@
-//! Loads Compose files from disk, and implements `shoal stack config`, which does not contact a node.
+//! Validates the stack of a project, and implements `shoal stack config`, which does not contact a node.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
 use shoal_api::cron;
 use shoal_api::labels::{Place, without_effect};
 use shoal_api::timestamp::now_ms;
-use shoal_compose::{ComposeError, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
+use shoal_compose::{Dependency, Network, SecretOrConfig, Stack};
 
 use super::name::StackName;
-use super::sources::{SourceArgs, Sources};
-use crate::commands::input;
+use super::project::{Project, Reading};
+use super::sources::SourceArgs;
 use crate::commands::output::Output;
 
 #[derive(Debug, Args)]
@@ -41,9 +38,9 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads Compose files for a deployment, and validates the services as a node would.
-pub(super) fn read(sources: &SourceArgs, stack: &str, build: bool) -> anyhow::Result<Stack> {
-    load(sources, stack, build, &validate_offline, shoal_compose::read)
+/// Returns how a deployment reads its files. It validates the services as a node would.
+pub(super) fn for_deployment(stack: &str, build: bool) -> Reading<'_> {
+    Reading { stack, name_variable: Some(stack), build, check: &validate_offline, convert: shoal_compose::read }
 }
 
 #[cfg(feature = "node")]
@@ -57,44 +54,21 @@ fn validate_offline(_: &ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Like [`read`], for a stack that is not deployed, and with a custom check. Unset variables only cause a warning.
+/// Reads a stack that is not deployed, with a custom check. Unset variables only cause a warning.
 pub(in crate::commands) fn read_with(
     sources: &SourceArgs,
     stack: &str,
     build: bool,
     check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
 ) -> anyhow::Result<Stack> {
-    load(sources, stack, build, check, shoal_compose::preview)
+    let project = Project::load(sources)?;
+    project.sources.announce();
+    read(&project, Reading { check, convert: shoal_compose::preview, ..for_deployment(stack, build) })
 }
 
-/// Converts the files with `convert`. Relative paths are resolved against the directory of the first file.
-fn load(
-    sources: &SourceArgs,
-    stack: &str,
-    build: bool,
-    check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
-    convert: fn(&[String], &ReadContext<'_>) -> Result<Stack, ComposeError>,
-) -> anyhow::Result<Stack> {
-    let Sources { files, variables, profiles } = sources.resolve()?;
-    let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
-    let folder = files.first().and_then(|path| path.parent()).unwrap_or(Path::new(""));
-    let absolute = std::path::absolute(folder.join("."))?;
-
-    let context = ReadContext {
-        stack,
-        build,
-        check,
-        folder: &absolute,
-        profiles: &profiles,
-        variables: &|name| variables.get(name),
-        read: &|path, bytes_max| {
-            let bytes = input::limited(std::fs::File::open(folder.join(path))?, bytes_max)?;
-            bytes.ok_or_else(|| io::Error::other(format!("it has more than {bytes_max} bytes")))
-        },
-    };
-
-    let names: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
-    let mut stack = convert(&texts, &context).with_context(|| names.join(", "))?;
+/// Reads a stack with all its warnings, and says which services are skipped.
+pub(super) fn read(project: &Project, reading: Reading<'_>) -> anyhow::Result<Stack> {
+    let mut stack = project.read(reading)?;
     stack.warnings = [label_warnings(&stack), stack.warnings].concat();
     if !stack.skipped.is_empty() {
         Output::new().note(&format!("Skipping {}: use --profile to select their profiles", stack.skipped.join(", ")));

@@ -133,7 +133,7 @@ fn pin_image(step: &mut Step, digests: &BTreeMap<String, Result<String, String>>
     }
 }
 
-fn image_label(spec: &ServiceSpec) -> Option<&String> {
+pub(super) fn image_label(spec: &ServiceSpec) -> Option<&String> {
     spec.labels.as_ref()?.get(IMAGE_LABEL)
 }
 
@@ -374,7 +374,11 @@ fn service(
     carry_over(&mut spec, &current, |pinned| is_applied && digest.is_none_or(|digest| digest == pinned));
 
     let is_marked = current.labels.as_ref().is_some_and(|labels| labels.contains_key(RERUN_LABEL));
+    let variables = diff::changed_variables(&spec, &current).join(" ");
     let mut differ = diff::differences(&spec, &with_network_names(current, existing));
+    if let Some(field) = differ.iter_mut().find(|field| *field == diff::ENVIRONMENT && !variables.is_empty()) {
+        *field += &format!(" [{variables}]");
+    }
     if !is_applied {
         differ.push("its last update did not complete".to_owned());
     }
@@ -458,7 +462,7 @@ fn carry_over(spec: &mut ServiceSpec, current: &ServiceSpec, is_current: impl Fn
 
 /// Returns `true` if a pinned image matches an image name. They can differ after a service was rolled back and then
 /// scaled: its label has the requested name, but it runs the previous image.
-fn matches_name(image: &str, name: &str) -> bool {
+pub(super) fn matches_name(image: &str, name: &str) -> bool {
     let (image, digest) = split_digest(image);
     let (name, asked) = split_digest(name);
     image.parse::<Reference>() == name.parse::<Reference>() && (asked.is_none() || asked == digest)

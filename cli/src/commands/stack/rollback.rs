@@ -8,6 +8,7 @@ use shoal_api::versions::{RollbackAction, RollbackStep};
 use shoal_client::Client;
 
 use super::name::StackName;
+use super::project;
 use crate::commands::output::Output;
 use crate::commands::service::{Goal, WaitArgs, Waiter, overwritten, version_of};
 use crate::commands::words::ago;
@@ -19,14 +20,24 @@ pub struct RollbackArgs {
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Stack name.
-    stack: StackName,
+    /// Stack name [default: the name of the project in this directory].
+    stack: Option<StackName>,
 }
 
 pub(super) async fn run(args: &RollbackArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let stack = args.stack.as_str();
+    let stack = project::stack_name(args.stack.as_ref())?;
+    let stack = stack.as_str();
+    if args.stack.is_none() {
+        output.note(&format!("Using the stack name {stack}"));
+    }
+
     let plan = client.plan_stack_rollback(stack).await?;
-    output.line(&format!("Deployment to undo: {}", ago(Some(&plan.deployed_at))))?;
+    let continued = match plan.continued {
+        0 => String::new(),
+        1 => ", and the unfinished deployment that it continued".to_owned(),
+        count => format!(", and the {count} unfinished deployments that it continued"),
+    };
+    output.line(&format!("Deployment to undo: {}{continued}", ago(Some(&plan.deployed_at))))?;
     for step in &plan.steps {
         output.line(&line(step))?;
     }

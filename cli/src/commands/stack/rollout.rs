@@ -1,15 +1,15 @@
 //! Deploys the services of a stack in the order of their dependencies, and waits until they have converged.
 //!
-//! Nothing about a deployment is stored. If it is interrupted, the next deployment plans the remaining steps. See
+//! The remaining steps are not stored. If a deployment is interrupted, the next deployment plans them again. See
 //! `docs/internals/rollouts.md#ordered-deployments`.
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use bollard::models::Service;
 use shoal_api::progress::{Stage, Write, WriteResult};
 use shoal_client::Client;
+use shoal_cluster::intent::model::release::ReleaseEvent;
 use shoal_compose::{Condition, Dependency, Stack};
 use tokio::time::timeout;
 
@@ -47,6 +47,8 @@ pub(super) struct Rollout<'a> {
     checked: BTreeMap<String, u64>,
     guard: Guard,
     board: Board,
+    /// Whether all writes have been made.
+    is_written: bool,
 }
 
 impl<'a> Rollout<'a> {
@@ -69,11 +71,12 @@ impl<'a> Rollout<'a> {
             queue: steps.into_iter().map(|step| (step.name.clone(), Queued { step, waits_for: None })).collect(),
             checked: BTreeMap::new(),
             board: Board::default(),
+            is_written: false,
         }
     }
 
     /// Runs until all services have converged or failed, the deployment stops, or the user interrupts it.
-    pub(super) async fn run(mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<ExitCode> {
+    pub(super) async fn run(mut self, writer: &mut Writer<'_>, output: &mut Output) -> anyhow::Result<Exit> {
         let mut waiter = Waiter::new(self.wait, &self.existing.progress, self.client);
         let step = async |waiter: &mut Waiter<'a>, output: &mut Output| self.step(waiter, writer, output).await;
         let exit = waiter.run(output, step).await;
@@ -88,7 +91,7 @@ impl<'a> Rollout<'a> {
             _ => {}
         }
         self.report_remaining(&waiter, output);
-        Ok(exit?.into())
+        exit
     }
 
     async fn step(
@@ -107,6 +110,7 @@ impl<'a> Rollout<'a> {
         if !self.wait.quiet && !waiter.watches.is_empty() {
             self.board.show(&rows(&self.queue, waiter), output);
         }
+        self.explain_unhealthy_dependencies(waiter, output);
         if waiter.watches.iter().any(|watch| self.stops_deployment(watch)) {
             return Ok(Next::Fail);
         }
@@ -168,7 +172,10 @@ impl<'a> Rollout<'a> {
         if !self.queue.is_empty() {
             return Ok(Next::Continue);
         }
-        writer.finish(output).await?;
+        if !std::mem::replace(&mut self.is_written, true) {
+            writer.finish(output).await?;
+            self.client.record_release(self.name, &ReleaseEvent::Written).await?;
+        }
         Ok(Next::Finish)
     }
 
@@ -185,6 +192,29 @@ impl<'a> Rollout<'a> {
             self.checked.insert(id.clone(), version_of(service));
         }
         Ok(services)
+    }
+
+    /// On one machine, a set-up task reaches a database that becomes healthy only through that task.
+    fn explain_unhealthy_dependencies(&self, waiter: &Waiter<'_>, output: &mut Output) {
+        let has_failed = |watch: &&Watch| watch.progress.as_ref().is_some_and(|progress| progress.failure.is_some());
+        for failed in waiter.watches.iter().filter(has_failed) {
+            for dependency in self.stack.dependencies.get(&failed.name).into_iter().flatten() {
+                let target = waiter.watches.iter().find(|watch| watch.name == dependency.service);
+                let slots = target.and_then(|watch| watch.progress.as_ref()).map_or_default(|it| it.slots.as_slice());
+                let starting = slots.iter().find(|slot| matches!(slot.stage, Stage::Starting | Stage::Overdue));
+
+                if let Some(slot) = starting
+                    && slots.iter().all(|slot| !slot.is_served)
+                {
+                    let name = &dependency.service;
+                    output.warning_once(&format!(
+                        "{name} gets no connections until it is healthy. If {} has to set it up before that, connect \
+                         to the host name {}.{name}",
+                        failed.name, slot.number
+                    ));
+                }
+            }
+        }
     }
 
     /// Returns `true` for a service that does not work, unless the files declare it as optional. Other services may

@@ -33,10 +33,20 @@ pub(super) struct Sources {
     pub(super) files: Vec<PathBuf>,
     pub(super) variables: Variables,
     pub(super) profiles: Vec<String>,
+    /// Names the files, if the user has not named all of them.
+    note: Option<String>,
+}
+
+impl Sources {
+    pub(super) fn announce(&self) {
+        if let Some(note) = &self.note {
+            Output::new().note(note);
+        }
+    }
 }
 
 impl SourceArgs {
-    /// Selects what Docker Compose would read. Prints the names of the files if the user has not named all of them.
+    /// Selects what Docker Compose would read.
     pub(super) fn resolve(&self) -> anyhow::Result<Sources> {
         let here = std::env::current_dir()?;
         let files = if self.files.is_empty() { default_files(&here)? } else { self.files.clone() };
@@ -53,10 +63,11 @@ impl SourceArgs {
             anyhow::bail!("COMPOSE_FILE is set, but is not supported: name each of its files with -c");
         }
 
+        let mut note = None;
         if files != self.files || variables.files != self.env_file {
             let paths = files.iter().chain(&variables.files);
             let names: Vec<_> = paths.map(|path| path.trim_prefix(&here).display().to_string()).collect();
-            Output::new().note(&format!("Reading {}", names.join(", ")));
+            note = Some(format!("Reading {}", names.join(", ")));
         }
 
         let mut profiles = self.profile.clone();
@@ -65,7 +76,7 @@ impl SourceArgs {
         {
             profiles.extend(list.split(',').map(|profile| profile.trim().to_owned()));
         }
-        Ok(Sources { files, variables, profiles })
+        Ok(Sources { files, variables, profiles, note })
     }
 }
 

@@ -116,10 +116,11 @@ impl Step {
 /// Names the fields in a note as a Compose file does. Fields without a key, and other words, stay as they are.
 fn with_compose_keys(note: &str) -> String {
     let (fields, order) = note.split_at(note.find(';').unwrap_or(note.len()));
-    let mut keys: Vec<&str> = Vec::new();
+    let mut keys: Vec<String> = Vec::new();
     for field in fields.split(", ") {
-        let known = field.split('.').find_map(|name| COMPOSE_KEYS.iter().find(|(known, _)| *known == name));
-        keys.push(known.map_or(field, |(_, key)| key));
+        let (path, details) = field.split_at(field.find(' ').unwrap_or(field.len()));
+        let known = path.split('.').find_map(|name| COMPOSE_KEYS.iter().find(|(known, _)| *known == name));
+        keys.push(format!("{}{details}", known.map_or(path, |(_, key)| key)));
     }
 
     keys.dedup();
@@ -127,8 +128,8 @@ fn with_compose_keys(note: &str) -> String {
 }
 
 /// Returns a line with the number of steps of each kind.
-pub(super) fn summary(steps: &[Step]) -> String {
-    let actions: Vec<&str> = steps.iter().map(|step| step.change.word()).collect();
+pub(super) fn summary<'a>(steps: impl Iterator<Item = &'a Step>) -> String {
+    let actions: Vec<&str> = steps.map(|step| step.change.word()).collect();
     plan_table::summary(&["create", "update", "keep", "remove"], &actions)
 }
 

@@ -5,6 +5,7 @@ use bollard::models::{MountType, ServiceSpec};
 use shoal_client::Client;
 use shoal_compose::Stack;
 
+use super::specs::mounts;
 use crate::commands::output::Output;
 
 /// Fails if a volume differs from the existing one, or services with common volumes cannot run on one node. Changes
@@ -44,7 +45,5 @@ fn mounters(stack: &Stack) -> Vec<ServiceSpec> {
 }
 
 fn mounts_named_volume(spec: &ServiceSpec) -> bool {
-    let container = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
-    let mut mounts = container.into_iter().flat_map(|container| container.mounts.iter().flatten());
-    mounts.any(|mount| mount.typ == Some(MountType::VOLUME) && mount.source.is_some())
+    mounts(spec).iter().any(|mount| mount.typ == Some(MountType::VOLUME) && mount.source.is_some())
 }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskState};
+use bollard::models::{
+    MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskSpecContainerSpec, TaskState,
+};
 use shoal_api::error::ErrorCode;
 use shoal_client::options::Filters;
 use shoal_client::{Client, ClientError};
@@ -17,6 +19,7 @@ use super::apply::remove;
 use super::claims::Moved;
 use super::existing::Existing;
 use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, runs_when_deployed};
+use super::specs::{container, mounts};
 use super::step::{Change, Step};
 use super::volumes;
 use crate::commands::objects::{Failures, ObjectKind};
@@ -274,9 +277,7 @@ impl<'a> Writer<'a> {
         }
         for step in predecessors.iter().filter(|_| !self.detach) {
             let Change::Remove { id } = &step.change else { continue };
-            let container = spec_of(step).and_then(|old| old.task_template.as_ref()?.container_spec.as_ref());
-            let grace_ns = container.and_then(|container| u64::try_from(container.stop_grace_period?).ok());
-            let limit = grace_ns.map_or(DEFAULT_GRACE, Duration::from_nanos) + STOP_MARGIN;
+            let limit = stop_limit(spec_of(step).and_then(container));
 
             output.progress(&format!("{}: waiting for its tasks to stop", step.name));
             if !self.wait_until_stopped(id, limit).await? {
@@ -326,6 +327,12 @@ impl<'a> Writer<'a> {
     }
 }
 
+/// Returns how long the tasks of a removed service may take to stop.
+pub(super) fn stop_limit(container: Option<&TaskSpecContainerSpec>) -> Duration {
+    let grace_ns = container.and_then(|container| u64::try_from(container.stop_grace_period?).ok());
+    grace_ns.map_or(DEFAULT_GRACE, Duration::from_nanos) + STOP_MARGIN
+}
+
 /// Returns a function that names the step in its error. Some errors of the node begin with the object's name already.
 fn refusal(verb: &'static str, kind: ObjectKind, name: String) -> impl FnOnce(ClientError) -> anyhow::Error {
     move |mut error| {
@@ -346,9 +353,8 @@ fn succeeds(new: &ServiceSpec, old: &ServiceSpec) -> bool {
 
 /// Returns the volumes and host paths that a service mounts for writing, except for sockets.
 fn written_sources(spec: &ServiceSpec) -> BTreeSet<&str> {
-    let container = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
-    let mounts = container.into_iter().flat_map(|container| container.mounts.iter().flatten());
-    let written = mounts.filter(|mount| mount.read_only != Some(true) && mount.typ != Some(MountType::TMPFS));
+    let written =
+        mounts(spec).iter().filter(|mount| mount.read_only != Some(true) && mount.typ != Some(MountType::TMPFS));
     let sources = written.filter_map(|mount| mount.source.as_deref());
     sources.filter(|source| !source.is_empty() && !source.ends_with(".sock")).collect()
 }

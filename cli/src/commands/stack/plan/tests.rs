@@ -142,7 +142,7 @@ fn objects_are_created_in_dependency_order() {
 
     let given: Vec<TaskSpecContainerSpecSecrets> = container(&steps[5]).secrets.unwrap();
     assert_eq!((given[0].secret_id.as_deref(), given[0].secret_name.as_deref()), (None, Some("shop_key")));
-    assert_eq!(super::super::step::summary(&steps), "6 to create, 0 to update, 0 to keep, 0 to remove");
+    assert_eq!(super::super::step::summary(steps.iter()), "6 to create, 0 to update, 0 to keep, 0 to remove");
     assert!(!format!("{steps:?}").contains("hunter2"), "the debug output contains a secret");
 }
 
@@ -167,7 +167,7 @@ fn update_keeps_pinned_image_and_counter() {
     let changed = SHOP.replace("LEVEL: 3", "LEVEL: 4").replace("replicas: 2", "replicas: 0");
     let steps = plan(&changed, &deployed(SHOP)).unwrap();
     let web = steps.last().unwrap();
-    assert_eq!(lines(&steps).last().unwrap(), "update service shop_web (deploy.replicas, environment)");
+    assert_eq!(lines(&steps).last().unwrap(), "update service shop_web (deploy.replicas, environment [LEVEL])");
 
     let Change::UpdateService { id, version: 4, spec } = &web.change else { panic!("{web:?}") };
     assert_eq!((id.as_str(), spec.task_template.as_ref().unwrap().force_update), ("id-of-shop_web", Some(3)));
