@@ -26,7 +26,7 @@ use crate::support::hosts::{Host, Hosts, ip};
 use crate::support::{Node, PROGRAM, docker, inside, text, tools, until};
 use addresses::port_opens_only_on_its_address;
 use early_stop::only_unused_tasks_stop_early;
-use from_compose::{compose_guide_works, loopback_port_is_private};
+use from_compose::{compose_guides_work, loopback_port_is_private};
 use gpus::gpus_are_reserved_and_shared;
 use options::{
     generic_resources_reach_the_environment, host_network_uses_the_ports_of_the_node, port_range_survives_a_restart,
@@ -54,7 +54,7 @@ const TESTS: &[(&str, Test)] = named_by_function![
     allow_label_filters_clients,
     loopback_port_is_private,
     port_opens_only_on_its_address,
-    compose_guide_works,
+    compose_guides_work,
     busy_port_opens_once_free,
     port_53_can_be_published,
     udp_without_replies_keeps_arriving,

@@ -1,12 +1,16 @@
-//! Tests ports on loopback addresses, and runs the commands of `docs/guides/coming-from-compose.md`.
+//! Tests ports on loopback addresses, and runs the commands of the guides for Compose projects.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 use serde_json::json;
 
 use super::*;
+use crate::support::laptop::Laptop;
+use crate::support::require_tool;
 
 const GUIDE: &str = include_str!("../../../docs/guides/coming-from-compose.md");
+const STAGING_GUIDE: &str = include_str!("../../../docs/guides/staging.md");
 
 pub(super) fn loopback_port_is_private(lab: &mut Lab) -> Result<()> {
     let deploy = |address: &str| {
@@ -48,56 +52,80 @@ pub(super) fn loopback_port_is_private(lab: &mut Lab) -> Result<()> {
     lab.hosts.hosts[0].ok("stack rm private").map(drop)
 }
 
-/// The other machines are drained until the guide adds them. The echo server stands in for the guide's images.
-pub(super) fn compose_guide_works(lab: &mut Lab) -> Result<()> {
+/// The proxy is the real nginx. The echo server stands in for PostgreSQL and for the application.
+pub(super) fn compose_guides_work(lab: &mut Lab) -> Result<()> {
     let first = &lab.hosts.hosts[0];
-    let directory = lab.hosts.path("shop");
-    let program = include_str!("../support/echo.pl").replace("LocalPort => 80,", "LocalPort => $ENV{PORT},");
-    let config = json!({ "Cmd": ["perl", "/app.pl"], "Env": ["PORT=5432", "SLOT=db", "PATH=/bin"] });
-    let archive = tools::perl_archive_with(&lab.hosts.path("image"), "postgres:17", &config, &program)?;
-    first.ok(&format!("image load {}", archive.display()))?;
-    fs::create_dir(&directory)?;
-    fs::write(directory.join("Dockerfile"), "FROM postgres:17\nENV PORT=80 SLOT=web\n")?;
-
-    let (one_machine, three_machines) = GUIDE.split_once("## Add two machines").context("the heading has changed")?;
-    for (availability, part) in [("drain", one_machine), ("active", three_machines)] {
-        for node in ["node2", "node3"] {
-            first.ok(&format!("node update --availability {availability} {node}"))?;
-        }
-        follow(part, first, &directory)?;
+    let program = include_str!("../support/echo.pl");
+    let config = json!({ "Cmd": ["perl", "/app.pl"], "Env": ["SLOT=db", "PATH=/bin"], "StopSignal": "SIGKILL" });
+    let base = tools::perl_archive_with(&lab.hosts.path("image"), "base:1", &config, program)?;
+    for archive in [base, nginx_archive(&lab.hosts.path("image"))?] {
+        first.ok(&format!("image load {}", archive.display()))?;
     }
 
+    let laptop = Laptop::new(&lab.hosts, "shop")?;
+    laptop.write("Dockerfile", "FROM base:1\nCOPY pg_isready /bin/\n")?;
+    laptop.write("pg_isready", "#!/bin/sh\n")?;
+    laptop.ok("chmod +x pg_isready; shoal build -t postgres:17 .", &[])?;
+    laptop.write("migrate", "#!/bin/sh\ngetent hosts db && echo migrated\n")?;
+    laptop.ok("chmod +x migrate", &[])?;
+    let check_out =
+        |branch: &str| laptop.write("Dockerfile", &format!("FROM base:1\nCOPY migrate /\nENV SLOT={branch}\n"));
+
+    check_out("main")?;
+    follow(GUIDE, &laptop, &first.node.address)?;
     let nodes = first.ok("service ps --filter desired-state=running --format {{.Node}} shop_web")?;
     ensure!(nodes.lines().collect::<BTreeSet<_>>().len() == 3, "{nodes}");
     // Scripts send such filters without encoding the quotes.
     let services = first.get(r#"/services?filters={"label":["com.docker.stack.namespace=shop"]}"#)?;
-    ensure!(services.as_array().map(Vec::len) == Some(2), "{services}");
-    let environment = first.ok("exec shop_web.1 cat /proc/self/environ")?;
-    ensure!(environment.contains("postgres:change-me@db"), "{environment}");
+    ensure!(services.as_array().map(Vec::len) == Some(4), "{services}");
+    laptop.ok("shoal exec web cat /proc/self/environ", &["postgres:change-me@db"])?;
+    let runs = first.ok("service logs shop_migrate")?;
+    ensure!(runs.matches("migrated").count() == 1, "{runs}");
 
+    check_out("branch")?;
+    follow(STAGING_GUIDE, &laptop, &first.node.address)?;
+    // Neither the checked-out branch nor a moved tag reaches production without --build.
+    laptop.ok("shoal image tag staging-web shop-web; DB_PASSWORD=new shoal stack deploy", &["[DATABASE_URL]"])?;
     for host in &lab.hosts.hosts {
-        ensure!(curl(&lab.outsider.node, &host.node.address, 8080)?.starts_with("slot web"));
-        ensure!(curl(&host.node, "127.0.0.1", 5432)?.starts_with("slot db"));
-        ensure!(curl(&lab.outsider.node, &host.node.address, 5432).is_err());
+        ensure!(curl(&lab.outsider.node, &host.node.address, 8080)?.starts_with("slot main"));
+        ensure!(curl(&lab.outsider.node, &host.node.address, 8081)?.starts_with("slot branch"));
     }
-    first.ok("stack rm shop").map(drop)
+    first.ok("stack rm --volumes --force shop staging").map(drop)
 }
 
-/// Writes the files in a part of the guide, and runs its commands.
-fn follow(part: &str, host: &Host, directory: &Path) -> Result<()> {
-    for block in part.split("```").skip(1).step_by(2) {
+fn nginx_archive(directory: &Path) -> Result<std::path::PathBuf> {
+    let nginx = require_tool("usr/sbin/nginx")?;
+    let config = json!({ "Cmd": ["/bin/nginx", "-g", "daemon off; user web; pid /tmp/pid;"] });
+    tools::archive_with(directory, "nginx:alpine", &config, &["sh"], |root| {
+        for folder in ["etc/nginx", "var/lib/nginx", "var/log/nginx"] {
+            fs::create_dir_all(root.join(folder))?;
+        }
+        for library in tools::libraries(&nginx)? {
+            let target = root.join(library.strip_prefix("/")?);
+            fs::create_dir_all(target.parent().context("expected a directory")?)?;
+            fs::copy(&library, target)?;
+        }
+        fs::copy(&nginx, root.join("bin/nginx"))?;
+        Ok(fs::set_permissions(root.join("tmp"), fs::Permissions::from_mode(0o1777))?)
+    })
+}
+
+/// Writes the files of a guide, runs its commands, and checks their output. `…` stands for any text.
+fn follow(guide: &str, laptop: &Laptop<'_>, node: &str) -> Result<()> {
+    for block in guide.split("```").skip(1).step_by(2) {
         let (language, body) = block.split_once('\n').context("the block is empty")?;
-        if language != "sh" {
+        if language != "console" {
             let name = body.lines().next().and_then(|line| line.strip_prefix("# ")).context("the file has no name")?;
-            fs::write(directory.join(name), body)?;
+            laptop.write(name, body)?;
             continue;
         }
 
-        let script = format!("shoal() {{ '{PROGRAM}' \"$@\"; }}\n{body}");
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &host.node.namespace, "sh", "-ec", &script]).current_dir(directory);
-        let output = command.env("SHOAL_SOCKET", host.node.socket()).env("no_proxy", "*").output()?;
-        ensure!(output.status.success(), "{body}{}", text(&output));
+        for step in format!("\n{body}").split("\n$ ").skip(1) {
+            let (command, expected) = step.split_once('\n').unwrap_or((step, ""));
+            let command = command.replace("curl http://node1", &format!("curl --fail http://{node}"));
+            let parts: Vec<&str> = expected.split(['\n', '…']).map(str::trim).collect();
+            laptop.ok(&command, &parts)?;
+        }
     }
     Ok(())
 }
