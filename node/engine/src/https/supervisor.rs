@@ -36,6 +36,8 @@ const RETRY: Duration = Duration::from_secs(1);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// The shortest time between two updates of the proxy, which limits the work when many tasks change.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How long the proxy keeps its keys after it has begun to pass connections on.
+const LAST_HANDSHAKES: Duration = Duration::from_millis(250);
 /// How long the proxy of the previous binary keeps serving its WebSockets and downloads.
 const REPLACED_LIMIT: Duration = Duration::from_hours(24);
 /// How long open requests may continue after the last route was removed.
@@ -104,9 +106,10 @@ impl Supervisor {
         self.adopt().await;
 
         loop {
+            // The credentials follow the views. In this order, keys are only missing if the views explain it.
+            let credentials = Arc::clone(&self.sources.credentials.borrow_and_update());
             let views = Arc::clone(&self.sources.views.borrow_and_update());
             let silent = self.sources.silent_peers.borrow_and_update().clone();
-            let credentials = Arc::clone(&self.sources.credentials.borrow_and_update());
 
             // Until the views are complete, the table of the previous daemon is better than ours would be.
             if !is_informed && views.settled {
@@ -237,6 +240,13 @@ impl Supervisor {
                 none.insert(Current::new(process))
             }
         };
+
+        // A node that loses its keys needs them until it passes connections on, and for the handshakes that have begun.
+        if table.pass_on_to.is_some() && current.table.as_ref().is_some_and(|sent| sent.pass_on_to.is_none()) {
+            current.process.send(&Command::Table(table.clone()), &[]).await?;
+            current.table = Some(table.clone());
+            sleep(LAST_HANDSHAKES).await;
+        }
 
         if !current.credentials.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, &credentials)) {
             let command = Command::Credentials(Credentials::clone(&credentials));
