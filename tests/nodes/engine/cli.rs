@@ -226,7 +226,7 @@ fn stack_deploy_builds(engines: &mut Engines) -> Result<()> {
     engines.sh(MANAGER, &prepare)?;
 
     let deploy = "shoal stack deploy -c built/stack.yaml --resolve-image changed built";
-    engines.fails(MANAGER, deploy, "--build")?;
+    engines.fails(MANAGER, deploy, "cannot build built-app")?;
     engines.sh(MANAGER, &format!("{deploy} --build --dry-run"))?;
     engines.fails(MANAGER, &format!("{deploy} --build"), "nothing was deployed")?;
     engines.prints(MANAGER, "shoal service ls -q -f name=built_app", "")?;
@@ -237,6 +237,8 @@ fn stack_deploy_builds(engines: &mut Engines) -> Result<()> {
     }
 
     engines.prints(MANAGER, &format!("{deploy} --build | grep -c '^keep.*built_app'"), "1")?;
+    let unbuilt = format!("echo 3 >built/app/version; {deploy} | grep -c '^keep.*built_app'");
+    engines.prints(MANAGER, &unbuilt, "1")?;
     engines.sh(MANAGER, "shoal stack rm built").map(drop)
 }
 

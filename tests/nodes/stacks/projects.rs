@@ -23,12 +23,12 @@ pub(crate) fn files_travel_with_their_project(hosts: &mut Hosts) -> Result<()> {
     let mounts = "['./pages:/data:ro', './run.sh:/run.sh:ro', './app.conf:/etc/app.conf']";
     write_services(&laptop, &format!("\n  web: {{ <<: *box, scale: 3, volumes: {mounts} }}"))?;
     laptop.write("pages/index.html", "one")?;
+    laptop.write("app.conf", "{{ title }}")?;
     laptop.write("run.sh", "#!/bin/sh\necho ran")?;
     laptop.fails("shoal stack deploy --dry-run; rm run.sh; shoal stack deploy", &["./run.sh does not exist"])?;
 
     laptop.write("run.sh", "#!/bin/sh\necho ran")?;
     laptop.write("pages/css/a.css", "css")?;
-    laptop.write("app.conf", "{{ title }}")?;
     laptop.ok(
         "chmod +x run.sh; shoal stack deploy",
         &["Using the stack name site", "./pages  (2 files, 6B, read-only)"],
