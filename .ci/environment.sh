@@ -47,18 +47,7 @@ check_parts() {
 
 # Prints a filter for each group of tests that only the nightly run includes.
 long_tests() {
-    # These tests take a minute or more.
-    printf '%s\n' programs::ansible fenced_service_runs_on_majority_only later_duplicate_node_runs_nothing
-    printf '%s\n' five_nodes_upgrade_and_reboot dns_01_survives_a_kill_after_each_step clock_steps_change_nothing
-    echo sockets_show_a_task_that_fails_its_clients
-    echo no_flood_of_reads_hurts_the_cluster
-    printf '%s\n' backups_keep_every_branch restores_plan_first_and_spare_production
-    # CI runs these tests with QUIC, which is the default.
-    printf '%s\n' follows_the_path_mtu::channel survives_an_mtu_reduction_during_a_transfer::channel
-    # `.ci/simulations` runs all cases of these tests, with optimisation.
-    echo _despite_failures
-    # Most repetitions of the engine tests on a manager and on a worker.
-    echo nightly_on_
+    grep --invert-match --extended-regexp '^(#|$)' .ci/long-tests
 }
 
 require_everything() {
