@@ -241,7 +241,7 @@ impl Supervisor {
             }
         };
 
-        // A node that loses its keys needs them until it passes connections on, and for the handshakes that have begun.
+        // A node that loses its keys needs them until it passes connections on, and its last handshakes have ended.
         if table.pass_on_to.is_some() && current.table.as_ref().is_some_and(|sent| sent.pass_on_to.is_none()) {
             current.process.send(&Command::Table(table.clone()), &[]).await?;
             current.table = Some(table.clone());

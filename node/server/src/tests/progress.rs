@@ -215,15 +215,15 @@ fn old_tasks_of_a_paused_update_do_not_count_as_started() {
 }
 
 #[test]
-fn only_a_global_job_needs_a_node() {
-    for (mode, expected) in [(Mode::Global, R::Succeeded), (Mode::GlobalJob, R::Blocked)] {
+fn global_services_and_jobs_need_a_node() {
+    for mode in [Mode::Global, Mode::GlobalJob] {
         let mut world = World::with_service(|spec| {
             spec.mode = mode;
             spec.task.restart.condition = RestartCondition::OnFailure;
             spec.placement.constraints = vec![Constraint::parse("node.role==worker").unwrap()];
         });
         let progress = world.progress(Write::version(1));
-        assert_eq!((progress.result, progress.has_completed), (expected, false), "{mode:?}");
+        assert_eq!((progress.result, progress.has_completed), (R::Blocked, false), "{mode:?}");
     }
 }
 
