@@ -85,7 +85,7 @@ pub struct Stack {
     pub buildable: BTreeSet<String>,
     /// The sources of the bind mounts that the files name by a relative path, and so mean as a part of the project.
     pub project_paths: BTreeSet<String>,
-    /// The images that `pull_policy` forbids to pull, and those that are only named after their service.
+    /// The images that are never pulled, because of `pull_policy` or because they are named after their service.
     pub unpulled: BTreeSet<String>,
     /// Whether the files refer to [`NAME_VARIABLE`].
     pub uses_project_name: bool,

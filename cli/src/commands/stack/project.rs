@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// The expected names are those of `docker compose config`.
+    /// The expected names match the output of `docker compose config`.
     #[test]
     fn name_comes_from_the_variable_the_file_or_the_directory() {
         for (top, env, expected) in [

@@ -366,7 +366,7 @@ impl Table<Undo> {
         self.iter().filter(|undo| undo.stack == deployment.stack && undo.position.id == deployment.id).collect()
     }
 
-    /// Returns the changes of a deployment, followed by those of the unfinished deployments that it continues.
+    /// Returns a deployment's changes, and then the changes of each unfinished deployment that it continues.
     pub fn with_continued(&self, deployment: &Deployment, releases: &Table<Release>) -> Vec<&Undo> {
         let mut changes = self.changes(deployment);
         for unfinished in releases.continued_by(deployment) {
