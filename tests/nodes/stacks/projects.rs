@@ -34,12 +34,13 @@ pub(crate) fn files_travel_with_their_project(hosts: &mut Hosts) -> Result<()> {
         &["Using the stack name site", "./pages  (2 files, 6B, read-only)"],
     )?;
     for slot in 1..=3 {
-        let look = "busybox find /data -type f | busybox sort; /run.sh; cat /etc/app.conf; touch /data/new || :";
-        let seen = laptop.ok(&format!("shoal exec web.{slot} sh -c '{look}'"), &["Read-only file system"])?;
+        let look = "busybox find /data -type f | busybox sort; /run.sh; cat /etc/app.conf";
+        let seen = laptop.ok(&format!("shoal exec web.{slot} sh -c '{look}'"), &[])?;
         ensure!(
             seen.contains("/data/css/a.css\n/data/index.html\nran\n{{ title }}") && !seen.contains("seed"),
             "{seen}"
         );
+        laptop.fails(&format!("shoal exec web.{slot} touch /data/new"), &["Read-only file system"])?;
     }
     laptop.ok("shoal stack deploy", &["0 to create, 0 to update"])?;
 
