@@ -36,9 +36,12 @@ pub struct AddSchedule {
     pub cron: String,
     pub timezone: Option<String>,
     pub keep: Retention,
+    /// The longest pause. `None` means the default.
     pub pause_ms: Option<u64>,
     /// The time between two verifications, or 0 for none. `None` keeps the current setting.
     pub verify_ms: Option<u64>,
+    /// For the cluster: further volumes that get no schedule from it.
+    pub exclude: Vec<String>,
 }
 
 /// Selects schedules or stored backups. It travels in the query, where the audit log reads it.
@@ -66,6 +69,12 @@ pub struct BackupList {
     pub schedules: Vec<ShownSchedule>,
     /// The volumes that are assigned to a node and have no schedule.
     pub unscheduled: Vec<String>,
+    /// The homes of host directories that services write to, and that have no schedule.
+    pub unscheduled_homes: Vec<String>,
+    /// Describes the data that cannot have a schedule, such as shares.
+    pub unsupported: Vec<String>,
+    /// The volumes of each stack that can have a schedule.
+    pub stacks: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +95,8 @@ pub struct ShownSchedule {
     pub keep: Retention,
     pub pause_ms: Option<u64>,
     pub verify_ms: Option<u64>,
+    /// Whether the volume has this schedule because the cluster has one.
+    pub follows_cluster: bool,
     /// The node that runs the next backup.
     pub node: Option<String>,
     pub state: BackupState,

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// The response header that contains a [`SnapshotReport`] as JSON.
 pub const HEADER: &str = "shoal-snapshot";
+/// The longest pause unless a client or a schedule sets another limit.
+pub const PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 /// The longest pause that a client may allow.
 pub const PAUSE_MAX: Duration = Duration::from_hours(1);
 
@@ -13,7 +15,7 @@ pub const PAUSE_MAX: Duration = Duration::from_hours(1);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SnapshotReport {
-    /// Whether the archive shows the files as they were at one instant.
+    /// Always `true`: the archive shows the files as they were at one instant.
     pub consistent: bool,
     /// Whether the files were cloned instead of copied.
     pub reflink: bool,

@@ -4,6 +4,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -81,6 +82,18 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Makes everything on the file system of `path` durable.
 pub fn sync_file_system(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(path)?)?)
+}
+
+/// Writes the dirty pages of a file, which also write-protects them in every mapping. Unlike a sync, this does not
+/// flush the disk, so it costs almost nothing if the file is clean.
+#[expect(unsafe_code, reason = "this system call has no safe wrapper")]
+pub fn write_back(file: &File) -> io::Result<()> {
+    use nix::libc::{SYNC_FILE_RANGE_WAIT_AFTER, SYNC_FILE_RANGE_WAIT_BEFORE, SYNC_FILE_RANGE_WRITE};
+
+    let flags = SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: The call takes only numbers, and the descriptor is open.
+    let result = unsafe { nix::libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) };
+    Ok(nix::errno::Errno::result(result).map(drop)?)
 }
 
 /// Creates a directory and its parents, accessible only to the owner. Existing directories are not changed.

@@ -124,11 +124,11 @@ Examples:
 
 pub(super) const BACKUP_SCHEDULE: &str = "\
 Examples:
-  # Back up the cluster state and one volume every night
-  shoal backup schedule --cluster --pause shop_data
+  # Back up the cluster with all its volumes every night
+  shoal backup schedule --cluster
 
-  # Back up a volume every hour
-  shoal backup schedule --cron @hourly --keep-hourly 48 --keep-daily 30 --pause uploads";
+  # Back up the volumes of one stack every hour
+  shoal backup schedule --cron @hourly --keep-hourly 48 --keep-daily 30 --stack shop";
 
 pub(super) const BACKUP_RESTORE: &str = "\
 Examples:
@@ -479,13 +479,13 @@ Examples:
   # Back up a volume to a file
   shoal volume export --output db-data.tar db-data
 
-  # Back up the volume of a running database
-  shoal volume export --pause --output db-data.tar db-data";
+  # Allow a longer pause for a large database that is busy
+  shoal volume export --pause-timeout 1m --output db-data.tar db-data";
 
 pub(super) const NODE_BACKUP: &str = "\
 Examples:
-  # Back up this node, pausing the tasks that write to its volumes
-  sudo shoal node backup --pause --output node1.tar";
+  # Back up this node
+  sudo shoal node backup --output node1.tar";
 
 pub(super) const VOLUME_IMPORT: &str = "\
 Examples:

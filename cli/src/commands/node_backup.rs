@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use futures::TryStreamExt;
-use shoal_api::snapshot::SnapshotReport;
+use shoal_api::snapshot::{PAUSE_DEFAULT, SnapshotReport};
 use shoal_api::units::{parse_duration, size};
 use shoal_api::volumes::ShownVolume;
 use shoal_client::options::Filters;
@@ -18,24 +18,27 @@ use shoal_client::streams::Backup;
 use shoal_client::{Client, ClientError};
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::io::StreamReader;
 
 use super::output::Output;
 
 /// Only the owner can read an archive, because it contains data or keys.
 const MODE: u32 = 0o600;
+/// The limit that `--pause` sets.
+pub(super) const LONG_PAUSE: Duration = Duration::from_mins(5);
 
 #[derive(Debug, Args)]
 pub struct ArchiveArgs {
     /// Write to a file instead of standard output.
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Pause the tasks that write to a volume while it is copied on its node. Not needed on XFS and Btrfs.
+    /// Allow a long pause. This is short for --pause-timeout 5m.
     #[arg(long)]
     pause: bool,
-    /// Resume the tasks and fail if the pause takes longer than this.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration, requires = "pause")]
-    pause_timeout: Duration,
+    /// Resume the tasks that write to a volume and fail if their pause takes longer than this [default: 5s].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pause_timeout: Option<Duration>,
 }
 
 impl ArchiveArgs {
@@ -45,8 +48,8 @@ impl ArchiveArgs {
     }
 
     /// Returns the longest time for which the node may pause tasks.
-    pub(super) fn pause(&self) -> Option<Duration> {
-        self.pause.then_some(self.pause_timeout)
+    pub(super) fn pause(&self) -> Duration {
+        self.pause_timeout.unwrap_or(if self.pause { LONG_PAUSE } else { PAUSE_DEFAULT })
     }
 }
 
@@ -100,21 +103,11 @@ pub(super) async fn download(
 
     let Backup { report, chunks } = request.await?;
 
-    if !report.consistent {
-        output.warning(
-            "tasks can write to the volume during the export, so the archive may be inconsistent: use --pause",
-        );
-    } else if report.paused_tasks > 0 {
+    if report.paused_tasks > 0 {
         output.note(&describe_pause(&report));
     }
 
-    let broken = move |_| {
-        io::Error::other(if report.consistent {
-            "the archive is incomplete: see the node's log"
-        } else {
-            "the archive is incomplete, perhaps because a task wrote to the volume: use --pause, or see the node's log"
-        })
-    };
+    let broken = |_| io::Error::other("the archive is incomplete: see the node's log");
     let archive = StreamReader::new(chunks.map_err(broken));
 
     match args.file() {
@@ -130,32 +123,31 @@ fn describe_pause(report: &SnapshotReport) -> String {
     let tasks = if report.paused_tasks == 1 { "task" } else { "tasks" };
     let method = if report.reflink { "clone" } else { "copy" };
     let seconds = Duration::from_millis(report.paused_ms).as_secs_f64();
-    format!("Paused {} {tasks} for {seconds:.3} s to {method} the files.", report.paused_tasks)
+    format!("Paused {} {tasks} for {seconds:.3} s to {method} the changes.", report.paused_tasks)
 }
 
 /// Writes a new file, and keeps the previous backup until the new one is complete.
 async fn replace(file: &Path, archive: impl AsyncBufRead + Unpin) -> io::Result<u64> {
     // The rename would replace a link itself. `metadata` fails for a link that the kernel refuses to follow.
     let file = if file.is_symlink() { file.metadata().and_then(|_| file.canonicalize())? } else { file.to_owned() };
-    let partial = file.with_added_extension("part");
-    // A leftover file would keep its mode and owner.
-    let _ = std::fs::remove_file(&partial);
+    let file = std::path::absolute(file)?;
+    let folder = file.parent().ok_or(io::ErrorKind::IsADirectory)?;
 
-    let written = async {
-        let mut out = File::options().write(true).create_new(true).mode(MODE).open(&partial).await?;
-        let bytes = copy(archive, &mut out).await?;
-        out.sync_all().await?;
-        tokio::fs::rename(&partial, &file).await?;
-        if let Some(folder) = std::path::absolute(&file)?.parent() {
-            File::open(folder).await?.sync_all().await?;
-        }
-        Ok(bytes)
+    // Only the owner can read a temporary file. It is removed when it is dropped, so Ctrl-C becomes an error.
+    let partial = tempfile::Builder::new().prefix(".shoal-").suffix(".part").tempfile_in(folder)?;
+    let mut out = File::from_std(partial.as_file().try_clone()?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let bytes = tokio::select! {
+        bytes = copy(archive, &mut out) => bytes?,
+        _ = interrupt.recv() => return Err(io::ErrorKind::Interrupted.into()),
+        _ = terminate.recv() => return Err(io::ErrorKind::Interrupted.into()),
     };
-    let written = written.await;
-    if written.is_err() {
-        let _ = std::fs::remove_file(&partial);
-    }
-    written
+
+    out.sync_all().await?;
+    partial.persist(&file)?;
+    File::open(folder).await?.sync_all().await?;
+    Ok(bytes)
 }
 
 async fn copy(mut archive: impl AsyncBufRead + Unpin, out: &mut File) -> io::Result<u64> {
@@ -170,7 +162,7 @@ mod tests {
 
     #[test]
     fn dash_means_standard_output() {
-        let args = ArchiveArgs { output: Some("-".into()), pause: false, pause_timeout: Duration::ZERO };
+        let args = ArchiveArgs { output: Some("-".into()), pause: false, pause_timeout: None };
         assert_eq!(args.file(), None);
     }
 
@@ -183,7 +175,10 @@ mod tests {
         assert!(replace(&link, b"new".as_slice()).await.is_err());
 
         std::fs::write(&destination, "old").unwrap();
+        let download = top.path().join("destination.part");
+        std::fs::write(&download, "mine").unwrap();
         replace(&link, b"new".as_slice()).await.unwrap();
+        assert_eq!(std::fs::read_to_string(&download).unwrap(), "mine");
         assert!(link.is_symlink());
         assert_eq!(std::fs::read_to_string(&destination).unwrap(), "new");
     }

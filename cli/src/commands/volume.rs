@@ -70,8 +70,8 @@ pub enum VolumeCommand {
     },
     /// Export the contents of a volume on any node as a tar archive.
     ///
-    /// On XFS and Btrfs, tasks that write to the volume are paused briefly while its files are cloned. On other file
-    /// systems, use --pause to get a consistent archive of a volume that is in use.
+    /// The archive shows the volume at one instant. Tasks that write to the volume are paused while its node copies the
+    /// files that have changed in the last seconds.
     #[command(after_help = examples::VOLUME_EXPORT)]
     Export(archive::ExportArgs),
     /// Import the contents of a volume from a tar archive, which can be gzipped.

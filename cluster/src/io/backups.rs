@@ -5,9 +5,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::NewObject;
-use crate::id::ObjectId;
+use crate::id::{NodeId, ObjectId};
 use crate::intent::model::backups::{BackupResult, BackupSpec, Findings};
 use crate::intent::model::contents::ContentRef;
+use crate::intent::model::home::Home;
 use crate::intent::model::object::{DataKind, ObjectName};
 use crate::intent::model::service::ServiceSpec;
 use crate::intent::model::service::container::VolumeName;
@@ -37,6 +38,10 @@ pub enum BackupCommand {
     RecordFindings(ObjectId, Findings),
     /// Raise the [`known_slots`](crate::intent::model::backups::BackupSchedule::known_slots) of a schedule.
     KnowSlots(ObjectId, u32),
+    /// Keep the schedule of the cluster from giving a volume a schedule.
+    Exclude(ObjectId, VolumeName),
+    /// Record that a host path has its data on a node, which may belong to a lost cluster. An existing home stays.
+    RestoreHome(Home, NodeId),
     /// Create a secret or config with several versions. The last version becomes the current version.
     RestoreData {
         kind: DataKind,

@@ -17,7 +17,7 @@ impl Views {
         let up = results.iter().map(|result| result.node).filter(|node| self.is_up(node)).collect();
 
         let candidates = match &schedule.spec.volume {
-            Some(volume) => self.volumes.get(volume).copied().into_iter().collect(),
+            Some(volume) => self.claims().node_of(volume).into_iter().collect(),
             None => self.members.iter().map(|member| member.id).filter(|id| may_save_state(self, id)).collect(),
         };
 
@@ -45,7 +45,7 @@ impl Views {
 
 /// Any worker can write a result, so only the nodes that have had the credentials are believed.
 fn may_report(views: &Views, schedule: &BackupSchedule, node: &NodeId) -> bool {
-    schedule.spec.volume.as_ref().is_some_and(|volume| views.volumes.get(volume) == Some(node))
+    schedule.spec.volume.as_ref().is_some_and(|volume| views.claims().node_of(volume) == Some(*node))
         || views.is_manager(node)
         || views.encrypted.current(&schedule.id).is_some_and(|content| views.encrypted.had_key(&content, node))
 }

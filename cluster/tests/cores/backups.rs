@@ -52,6 +52,7 @@ fn add_schedule(world: &mut World, volume: Option<VolumeName>) -> ObjectId {
         keep: Retention::default(),
         pause_ms: None,
         verify_ms: None,
+        coverage: Default::default(),
     };
     apply(world, 0, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
     world.views(0).backups.schedules.iter().next().unwrap().id

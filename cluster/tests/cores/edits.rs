@@ -71,6 +71,7 @@ fn write_schedule(world: &mut World, node: usize, cron: &str, last: u32) {
         keep,
         pause_ms: None,
         verify_ms: None,
+        coverage: Default::default(),
     };
     apply(world, node, Command::Backup(BackupCommand::WriteSchedule { spec, credentials: Plain(vec![2]) }));
 }

@@ -837,6 +837,7 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
         keep: Retention { last: 1, hourly: 2, daily: 3, weekly: 4, monthly: 5, yearly: 6 },
         pause_ms: Some(7),
         verify_ms: None,
+        coverage: Default::default(),
     };
     let result = BackupResult {
         run: 1,
@@ -851,6 +852,10 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
 
     let mut extended = BackupSchedule { known_slots: 3, ..schedule.clone() };
     extended.spec.verify_ms = Some(4);
+    let mut covering = schedule.clone();
+    covering.spec.coverage.follows_cluster = true;
+    covering.spec.coverage.excluded.insert(VolumeName::new("cache").unwrap());
+    let with_digest = BackupResult { state_digest: Some([9; 16]), ..result.clone() };
     let with_findings = BackupResult {
         mark: Some(BackupMark { branch: "e".into(), number: 1, token: "f".into() }),
         skips_retry: true,
@@ -868,6 +873,8 @@ fn backup_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value backup target", extension::encode(&target)),
         ("value backup schedule", extension::encode(&schedule)),
         ("value backup schedule with slots", extension::encode(&extended)),
+        ("value backup schedule with coverage", extension::encode(&covering)),
+        ("value backup result with a digest", extension::encode(&with_digest)),
         ("value backup result with findings", extension::encode(&with_findings)),
         ("value backup result", extension::encode(&result)),
     ]

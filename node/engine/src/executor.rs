@@ -531,7 +531,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     debug!(mounts = spec.mounts.len(), "the volumes, secrets and configs are ready");
     let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
     // A task must not start writing to a volume while a snapshot of the volume is taken.
-    let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
+    let _starting = executor.volumes.gates.enter(&executor.volumes.gates_of(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
     executor.lifecycle.record(order.id, Step::Created);
     // The runtime has filled the new volumes, and the task's command has not run yet.

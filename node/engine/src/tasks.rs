@@ -34,7 +34,10 @@ use shoal_sys::readers;
 use tokio::sync::mpsc;
 
 use crate::container::health::Health;
+use crate::volumes::exchange::ImportGroup;
+use crate::volumes::host_directory::HostDirectory;
 use crate::volumes::inventory::InventoryRequest;
+use crate::volumes::snapshot::Subjects;
 
 pub use access::check as check_access;
 pub use local::{Examine, LocalTasks, attach_streams, exec_session, host_sample};
@@ -194,17 +197,26 @@ pub enum VolumeRequest {
     /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive.
     Snapshot {
         name: VolumeName,
-        /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
+        /// The longest pause of the tasks that write to the volume. `None` means the default, but a node of the
+        /// previous release would then not pause at all.
         pause_ms: Option<u64>,
     },
+    /// Like `Import`, but the volume is replaced only together with the other volumes of the group.
+    ImportTogether {
+        name: VolumeName,
+        replace: bool,
+        group: ImportGroup,
+    },
+    /// Fills a missing or empty host directory from a tar archive.
+    ImportDirectory(HostDirectory),
     /// Like `Snapshot`, but for the whole node. It is never sent to another node, so it follows all that are.
     #[serde(skip)]
     Backup(NodeBackup),
     /// Keeps a snapshot of several volumes for as long as the session lasts. Only [`Capture::take`] sends this.
     #[serde(skip)]
     Capture {
-        names: BTreeSet<VolumeName>,
-        pause: Option<Duration>,
+        subjects: Subjects,
+        pause_max: Duration,
     },
 }
 
@@ -212,8 +224,8 @@ pub enum VolumeRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeBackup {
     pub data_dir: PathBuf,
-    /// Allows the node to pause the tasks that write to volumes for this long.
-    pub pause: Option<Duration>,
+    /// The longest pause of the tasks that write to volumes.
+    pub pause_max: Duration,
     /// Includes the images.
     pub images: bool,
 }
@@ -235,6 +247,8 @@ pub enum StorageRequest {
     /// Keeps the node from completing or removing backups of these volumes, for as long as the session lasts. The node
     /// sends one piece of output when that is so.
     SuspendBackups(BTreeSet<VolumeName>),
+    /// Replaces the marks of a host directory's backups.
+    MarkDirectory { directory: HostDirectory, marks: crate::volumes::Marks },
 }
 
 /// The input of a [`StorageRequest::Hold`] session.

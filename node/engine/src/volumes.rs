@@ -11,14 +11,18 @@ pub mod anonymous;
 pub mod archive_end;
 pub mod copies;
 pub mod driver;
+pub mod exchange;
 pub mod gates;
 pub mod holds;
+pub mod host_directory;
 pub mod inventory;
 pub mod local;
+mod mirror;
 mod missing;
 pub mod plugins;
 pub mod references;
-pub(crate) mod snapshot;
+pub(crate) mod room;
+pub mod snapshot;
 pub mod staging;
 pub mod users;
 
@@ -68,6 +72,7 @@ pub struct Volumes {
     changes: Mutex<()>,
     /// Notified when the directory of a cluster's volume is created or found to be missing.
     review_due: tokio::sync::Notify,
+    exchanges: exchange::Exchanges,
     pub anonymous: anonymous::SlotVolumes,
     pub gates: gates::Gates,
     /// A restore closes these gates, and a backup enters them to complete itself and to remove older backups.
@@ -173,8 +178,6 @@ impl Volumes {
     /// Opens the volume directory, creating it if needed.
     pub fn open_with_plugins(directory: PathBuf, config: PluginConfig) -> io::Result<Self> {
         fs::create_dir_all(directory.join(ANONYMOUS))?;
-        // Remove the remains of an interrupted import or export, if there are any.
-        let _ = staging::remove_copies(&directory.join(INCOMING));
         let plugins = Arc::new(Plugins::open(&directory.join(PLUGINS), config)?);
 
         let volumes = Self {
@@ -182,12 +185,16 @@ impl Volumes {
             plugins,
             changes: Mutex::default(),
             review_due: tokio::sync::Notify::new(),
+            exchanges: exchange::Exchanges::default(),
             anonymous: anonymous::SlotVolumes::default(),
             gates: gates::Gates::default(),
             backup_gates: gates::Gates::default(),
             references: references::References::default(),
             standalone_runtime: OnceLock::new(),
         };
+        volumes.finish_exchange()?;
+        // Remove the remains of an interrupted import or export, if there are any.
+        let _ = staging::remove_copies(&volumes.directory.join(INCOMING));
         volumes.remove_leftovers();
         Ok(volumes)
     }
@@ -224,6 +231,15 @@ impl Volumes {
             _ => None,
         };
         mounts.iter().filter(|mount| !mount.readonly).filter_map(name).collect()
+    }
+
+    /// Returns the [gates](Self::gates) that a container has to enter before it starts.
+    pub fn gates_of(&self, mounts: &[Mount]) -> BTreeSet<VolumeName> {
+        let mut gates = self.written_by(mounts);
+        if mounts.iter().any(|mount| host_directory::written_path(mount).is_some()) {
+            gates.insert(host_directory::gate());
+        }
+        gates
     }
 
     /// Returns a volume, creating it with `labels` if it does not exist. An existing volume keeps its labels.

@@ -3,8 +3,10 @@
 mod cache;
 mod capture;
 mod catalog;
+pub mod changes;
 mod choice;
 pub mod choose;
+mod coverage;
 mod destination;
 mod findings;
 mod groups;
@@ -27,6 +29,8 @@ pub mod summary;
 mod target;
 #[cfg(test)]
 mod tests;
+mod turn;
+mod variables;
 pub mod verify;
 mod volume;
 

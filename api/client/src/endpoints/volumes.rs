@@ -69,10 +69,10 @@ impl Client {
     }
 
     /// Exports a volume. The node may pause the tasks that write to it for up to `pause`.
-    pub async fn export_volume(&self, volume: &str, node: Option<&str>, pause: Option<Duration>) -> Result<Backup> {
+    pub async fn export_volume(&self, volume: &str, node: Option<&str>, pause: Duration) -> Result<Backup> {
         self.get(&["shoal", "volumes", volume, "archive"])
             .query_each("node", node)
-            .query_each("pause", pause.map(|pause| pause.as_millis()))
+            .query("pause", pause.as_millis())
             .open()
             .await
             .and_then(|response| Backup::new(self, response))
@@ -87,10 +87,10 @@ impl Client {
             .await
     }
 
-    pub async fn back_up_node(&self, images: bool, pause: Option<Duration>) -> Result<Backup> {
+    pub async fn back_up_node(&self, images: bool, pause: Duration) -> Result<Backup> {
         self.post(&["shoal", "backup"])
             .query("images", images)
-            .query_each("pause", pause.map(|pause| pause.as_millis()))
+            .query("pause", pause.as_millis())
             .open()
             .await
             .and_then(|response| Backup::new(self, response))

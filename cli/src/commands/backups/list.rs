@@ -34,7 +34,8 @@ pub(super) async fn schedules(format: &FormatArgs, client: &Client, output: &mut
     format.table(columns, &rows, output)?;
 
     if format.is_plain() {
-        note_unscheduled(&list, output);
+        note("Volumes without a schedule", &list.unscheduled, output);
+        note_left_out(&list, output);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -80,11 +81,21 @@ pub(super) async fn snapshots(
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn note_unscheduled(list: &BackupList, output: &mut Output) {
-    let (named, others) = list.unscheduled.split_at(list.unscheduled.len().min(NAMED_MAX));
+/// Names the data that the schedule of the cluster does not cover.
+pub(super) fn note_left_out(list: &BackupList, output: &mut Output) {
+    note(
+        "Host directories without a backup (add one with `shoal backup schedule NAME`)",
+        &list.unscheduled_homes,
+        output,
+    );
+    note("Data that cannot have a schedule", &list.unsupported, output);
+}
+
+fn note(title: &str, names: &[String], output: &mut Output) {
+    let (named, others) = names.split_at(names.len().min(NAMED_MAX));
     let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     if !named.is_empty() {
-        output.note(&format!("Volumes without a schedule: {}{more}", named.join(", ")));
+        output.note(&format!("{title}: {}{more}", named.join(", ")));
     }
 }
 

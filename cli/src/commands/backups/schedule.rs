@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::backups::{AddSchedule, Retention, Selection, ShownSchedule, subject};
+use shoal_api::backups::{AddSchedule, BackupList, Retention, Selection, ShownSchedule, subject};
 use shoal_api::error::ErrorCode;
 use shoal_api::timestamp::rfc3339;
 use shoal_api::units::parse_duration;
@@ -12,11 +12,11 @@ use shoal_client::Client;
 
 use super::{Subjects, list, wait};
 use crate::commands::input;
+use crate::commands::node_backup::LONG_PAUSE;
 use crate::commands::output::Output;
 
 const DEFAULT_CRON: &str = "0 3 * * *";
 const DEFAULT_KEEP: Retention = Retention { last: 3, hourly: 24, daily: 7, weekly: 4, monthly: 6, yearly: 0 };
-const DEFAULT_PAUSE_MS: u64 = 5 * 60_000;
 
 #[derive(Debug, Args)]
 pub struct ScheduleArgs {
@@ -31,13 +31,16 @@ pub struct ScheduleArgs {
     /// Never remove backups, for example because the repository is append-only.
     #[arg(long, conflicts_with = "KeepArgs")]
     keep_all: bool,
-    /// Pause the tasks that write to a volume while it is copied on its node. Not needed on XFS and Btrfs.
+    /// Allow a long pause, as --pause-timeout 5m does. --pause=false returns to the default.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(hide_possible_values = true)]
     pause: Option<bool>,
-    /// Resume the tasks and fail if the pause takes longer than this [default: 5m].
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "pause")]
+    /// Resume the tasks that write to a volume and fail if their pause takes longer than this [default: 5s].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pause_timeout: Option<Duration>,
+    /// With --cluster, leave out this volume (repeatable).
+    #[arg(long, value_name = "VOLUME", requires = "cluster")]
+    exclude: Vec<String>,
     /// Time between two verifications of the newest backup, or 0 for none [default: 168h].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     verify_every: Option<Duration>,
@@ -97,13 +100,14 @@ impl ScheduleArgs {
         let current_pause_ms = current.and_then(|current| current.pause_ms);
         let timeout_ms = self.pause_timeout.map(|timeout| timeout.as_millis() as u64);
         let pause_ms = match self.pause {
-            Some(true) => timeout_ms.or(current_pause_ms).or(Some(DEFAULT_PAUSE_MS)),
-            Some(false) => None,
-            None => current_pause_ms,
+            Some(true) => timeout_ms.or(current_pause_ms).or(Some(LONG_PAUSE.as_millis() as u64)),
+            Some(false) => timeout_ms,
+            None => timeout_ms.or(current_pause_ms),
         };
         let keep = self.keep.applied_to(current.map(|current| current.keep));
 
         AddSchedule {
+            exclude: if selection.volume.is_none() { self.exclude.clone() } else { Vec::new() },
             selection,
             cron: self.cron.as_deref().or(current.map(|current| current.cron.as_str())).unwrap_or(DEFAULT_CRON).into(),
             timezone: self.timezone.clone().or_else(|| current?.timezone.clone()),
@@ -115,10 +119,18 @@ impl ScheduleArgs {
 }
 
 pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let existing = client.backups().await?.schedules;
+    let before = client.backups().await?;
+    let existing = &before.schedules;
+    let selections = args.subjects.selections(&before)?;
+    // A single request is checked before it changes anything.
+    let needs_check = args.dry_run || selections.len() > 1;
+    if needs_check || !args.exclude.is_empty() {
+        client.require_current_release().await?;
+    }
+
     let mut requests = Vec::new();
     let mut expiring = Some(0);
-    for selection in args.subjects.selections() {
+    for selection in selections {
         let current = existing.iter().find(|schedule| {
             schedule.volume == selection.volume && selection.target.as_ref().is_none_or(|name| *name == schedule.target)
         });
@@ -130,15 +142,16 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
                 list::retention(request.keep)
             ));
         }
-        if args.dry_run {
-            client.require_current_release().await?;
+        if needs_check {
             for warning in client.preview_schedule_backups(&request).await?.warnings {
                 output.warning_once(&warning);
             }
         }
         if args.dry_run || current.is_none_or(|current| current.keep != request.keep) {
-            let count = preview(&request, current.is_none(), client, output).await;
-            expiring = expiring.zip(count).map(|(sum, count)| sum + count);
+            for request in [request.clone()].into_iter().chain(followers(&request, current, &before)) {
+                let count = preview(&request, current.is_none(), client, output).await;
+                expiring = expiring.zip(count).map(|(sum, count)| sum + count);
+            }
         }
         requests.push(request);
     }
@@ -154,7 +167,10 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
     for request in &requests {
         let changed = client.schedule_backups(request).await?;
         for schedule in wait::requested(changed, output) {
-            let subject = subject(schedule.volume.as_deref());
+            let subject = match &schedule.volume {
+                Some(volume) => subject(Some(volume)),
+                None => "the cluster state and the volumes".to_owned(),
+            };
             let keep = list::retention(schedule.keep);
             output.line(&format!("Scheduled {subject}: {}; keep {keep}", list::times(&schedule)))?;
 
@@ -166,9 +182,18 @@ pub(super) async fn run(args: &ScheduleArgs, client: &Client, output: &mut Outpu
     }
 
     if args.subjects.cluster {
-        list::note_unscheduled(&client.backups().await?, output);
+        list::note_left_out(&client.backups().await?, output);
     }
-    if args.detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, client, output).await }
+    if args.detach { Ok(ExitCode::SUCCESS) } else { wait::for_runs(requested, &before, client, output).await }
+}
+
+/// Returns the same request for each volume that follows a schedule of the cluster.
+fn followers(request: &AddSchedule, current: Option<&ShownSchedule>, list: &BackupList) -> Vec<AddSchedule> {
+    let Some(cluster) = current.filter(|current| current.volume.is_none()) else { return Vec::new() };
+    let following = list.schedules.iter().filter(|other| other.follows_cluster && other.target == cluster.target);
+    let selections =
+        following.map(|other| Selection { volume: other.volume.clone(), target: Some(other.target.clone()) });
+    selections.map(|selection| AddSchedule { selection, ..request.clone() }).collect()
 }
 
 /// Says what a schedule would do to the backups that are already stored. Returns the number that it would remove,

@@ -93,9 +93,10 @@ async fn add(args: AddArgs, client: &Client, output: &mut Output) -> anyhow::Res
 
     let request =
         AddTarget { name: args.name, repository: args.repository, password, env, verbatim_env, force: args.force };
+    let before = client.backups().await?;
     let requested = wait::requested(client.add_backup_target(&request).await?, output);
     output.line(&request.name)?;
-    wait::for_runs(requested, client, output).await
+    wait::for_runs(requested, &before, client, output).await
 }
 
 fn dotenv_entries<'a>(path: &Path, text: &'a str) -> anyhow::Result<Vec<dotenv::Entry<'a>>> {

@@ -13,7 +13,7 @@ use crate::commands::report;
 
 pub(super) async fn run(subjects: &Subjects, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut status = ExitCode::SUCCESS;
-    for selection in subjects.selections() {
+    for selection in subjects.selections_with_volumes(&client.backups().await?)? {
         let subject = subject(selection.volume.as_deref());
         output.progress(&format!("Reading the backup of {subject}"));
         let results = client.verify_backups(&selection).await?;

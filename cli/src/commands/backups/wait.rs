@@ -1,9 +1,10 @@
 //! Waits for requested backups, and reports their results.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use shoal_api::backups::{BackupSuccess, Changed, ShownSchedule, subject};
+use shoal_api::backups::{BackupList, BackupSuccess, Changed, ShownSchedule, subject};
 use shoal_api::units::size;
 use shoal_client::Client;
 
@@ -21,16 +22,30 @@ pub(super) fn requested(changed: Changed, output: &mut Output) -> Vec<ShownSched
     changed.schedules
 }
 
+/// A backup of the cluster's state also schedules new volumes, so this waits for the schedules that `before` lacks too.
 pub(super) async fn for_runs(
     mut waiting: Vec<ShownSchedule>,
+    before: &BackupList,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let mut status = ExitCode::SUCCESS;
+    let mut known: BTreeSet<String> = before.schedules.iter().chain(&waiting).map(|one| one.id.clone()).collect();
+    let covering = waiting.iter().filter(|schedule| schedule.volume.is_none());
+    let covered_targets: BTreeSet<String> = covering.map(|schedule| schedule.target.clone()).collect();
+
     while let Some(first) = waiting.first() {
         output.progress(&format!("Backing up {}; Ctrl-C leaves it running", subject(first.volume.as_deref())));
         tokio::time::sleep(INTERVAL).await;
         let schedules = client.backups().await?.schedules;
+        for schedule in &schedules {
+            if schedule.volume.is_some()
+                && covered_targets.contains(&schedule.target)
+                && known.insert(schedule.id.clone())
+            {
+                waiting.push(schedule.clone());
+            }
+        }
 
         for request in std::mem::take(&mut waiting) {
             let backup = format!("{} to {}", subject(request.volume.as_deref()), request.target);

@@ -7,12 +7,15 @@ use alloc::vec::Vec;
 use super::{encryption, objects, rows, services};
 use crate::control::Context;
 use crate::control::trust::keys;
-use crate::id::ObjectId;
+use crate::control::upgrade::check_format;
+use crate::id::{NodeId, ObjectId};
 use crate::intent::key::{Key, Kind};
-use crate::intent::model::backups::{BackupResult, BackupSchedule, BackupSpec, BackupTarget};
+use crate::intent::model::backups::{BackupResult, BackupSchedule, BackupSpec, BackupTarget, FORMAT_WITH_COVERAGE};
+use crate::intent::model::home::{FORMAT_WITH_HOMES, Home};
 use crate::intent::model::object::{DataKind, ObjectName};
 use crate::intent::model::schedule::Schedule;
 use crate::intent::model::table::Row;
+use crate::intent::model::volume::{Claim, Identity};
 use crate::intent::trust::keyring::values;
 use crate::io::{BackupCommand, CommandError, NewObject};
 use crate::limits::{BACKUP_SCHEDULES_MAX, BACKUP_TARGETS_MAX};
@@ -39,7 +42,8 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
         }
         BackupCommand::Record(result) => {
             let findings = own_result(ctx, result.schedule)?.findings;
-            rows::write(ctx, &BackupResult { node: ctx.own, findings, ..result })
+            let state_digest = if ctx.intent.format() >= FORMAT_WITH_COVERAGE { result.state_digest } else { None };
+            rows::write(ctx, &BackupResult { node: ctx.own, findings, state_digest, ..result })
         }
         BackupCommand::RecordFindings(id, findings) => {
             let result = own_result(ctx, id)?;
@@ -50,6 +54,14 @@ pub(super) fn run(ctx: &mut Context, command: BackupCommand) -> Result<(), Comma
             let known_slots = slots.max(schedule.known_slots);
             rows::edit(ctx, Some(&schedule), &BackupSchedule { known_slots, ..schedule.clone() })
         }
+        BackupCommand::Exclude(id, volume) => {
+            check_format(ctx, FORMAT_WITH_COVERAGE)?;
+            let before = find(ctx, id)?;
+            let mut schedule = before.clone();
+            schedule.spec.coverage.excluded.insert(volume);
+            rows::edit(ctx, Some(&before), &schedule)
+        }
+        BackupCommand::RestoreHome(home, node) => restore_home(ctx, home, node),
         BackupCommand::RestoreData { kind, new, versions, is_template } => {
             if versions.len() > 1 {
                 ctx.rehearse(|ctx| restore_data(ctx, kind, &new, &versions, is_template))?;
@@ -89,6 +101,9 @@ fn remove_target(ctx: &mut Context, name: &ObjectName) -> Result<(), CommandErro
 fn write_schedule(ctx: &mut Context, spec: BackupSpec, credentials: &Plain) -> Result<(), CommandError> {
     check_target(ctx, &spec.target)?;
     Schedule::parse(&spec.cron, spec.timezone.as_deref())?;
+    if spec.coverage != Default::default() {
+        check_format(ctx, FORMAT_WITH_COVERAGE)?;
+    }
 
     let schedules = &ctx.intent.backups().schedules;
     let before = schedules.get(&spec.name()).cloned();
@@ -143,6 +158,18 @@ fn remove_credentials(ctx: &mut Context, key: &Key, kept: Option<ObjectId>) {
         }
         ctx.delete(Key::of(Kind::Content, id));
     }
+}
+
+fn restore_home(ctx: &mut Context, home: Home, node: NodeId) -> Result<(), CommandError> {
+    check_format(ctx, FORMAT_WITH_HOMES)?;
+    let name = home.name();
+    if ctx.intent.claim_of(&name).is_none() {
+        let identity = Some(Identity { since_ms: ctx.now.wall_ms, moves: 0 });
+        let claim = Claim { node, identity, is_tentative: false, home: Some(home) };
+        let entry = ctx.intent.write_claim(ctx.now.wall_ms, &name, &claim);
+        ctx.publish(entry);
+    }
+    Ok(())
 }
 
 fn restore_data(

@@ -170,7 +170,7 @@ impl Readers {
         let schedules = ctx.intent.backups().schedules.clone();
         for schedule in schedules.iter() {
             let Some(volume) = &schedule.spec.volume else { continue };
-            let Some(node) = ctx.intent.volumes().get(volume).copied() else { continue };
+            let Some(node) = ctx.intent.claims().node_of(volume) else { continue };
             if ctx.intent.role_log().manages(node, false) || ctx.intent.out().contains_key(&node) {
                 continue;
             }

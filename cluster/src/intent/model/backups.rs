@@ -2,7 +2,7 @@
 //!
 //! See `docs/internals/storage.md#scheduled-backups`.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -21,6 +21,9 @@ use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::keyring::Wrapped;
 use crate::wire::extension::{Extensible, Field, extension_field};
+
+/// The first format in which the schedule of the cluster covers all volumes, and follows the changes of the state.
+pub const FORMAT_WITH_COVERAGE: u16 = 19;
 
 /// The records of this module. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,17 +62,28 @@ pub struct BackupSchedule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupSpec {
     pub target: ObjectName,
-    /// `None` for the cluster's state.
+    /// A volume or a home. `None` for the cluster's state.
     pub volume: Option<VolumeName>,
     pub cron: String,
     /// An IANA name. The default is UTC.
     pub timezone: Option<String>,
     pub keep: Retention,
-    /// The longest time for which the tasks that write to the volume may be paused.
+    /// The longest time for which the tasks that write to the volume may be paused. `None` means the default.
     pub pause_ms: Option<u64>,
     /// The time between two verifications. `None` means the default, and 0 means never.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub verify_ms: Option<u64>,
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub coverage: VolumeCoverage,
+}
+
+/// The relation between the schedule of the cluster and the schedules of volumes in one target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeCoverage {
+    /// For a volume: the schedule has the settings of the cluster's schedule, and ends with it or with the volume.
+    pub follows_cluster: bool,
+    /// For the cluster: the volumes that get no schedule from it.
+    pub excluded: BTreeSet<VolumeName>,
 }
 
 /// The number of backups to keep for each period. If all numbers are 0, no backup is ever removed.
@@ -109,6 +123,9 @@ pub struct BackupResult {
     pub skips_retry: bool,
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub findings: Findings,
+    /// Identifies the state of the cluster that the last run has tried to save.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub state_digest: Option<[u8; 16]>,
 }
 
 /// The place of a backup in the history of a repository. The data remembers the mark of its last backup.
@@ -159,21 +176,28 @@ impl Extensible for BackupResult {
         extension_field!(1, since 17, mark),
         extension_field!(2, since 17, skips_retry),
         extension_field!(3, since 17, findings),
+        extension_field!(4, since 19, state_digest),
     ];
 }
 
 impl Extensible for BackupSchedule {
-    const EXTENSIONS: &'static [Field<Self>] =
-        &[extension_field!(1, since 17, spec.verify_ms), extension_field!(2, since 17, known_slots), changes_field()];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 17, spec.verify_ms),
+        extension_field!(2, since 17, known_slots),
+        extension_field!(3, since 19, spec.coverage),
+        changes_field(),
+    ];
 }
 
 impl Editable for BackupSchedule {
     fn combine(&mut self, other: &Self, combiner: &mut Combiner<'_>) {
         let Self { id: _, spec, since_ms, requests, known_slots } = self;
-        let BackupSpec { target: _, volume: _, cron, timezone, keep, pause_ms, verify_ms } = spec;
+        let BackupSpec { target: _, volume: _, cron, timezone, keep, pause_ms, verify_ms, coverage } = spec;
 
         *requests = (*requests).max(other.requests);
         *known_slots = (*known_slots).max(other.known_slots);
+        coverage.excluded.extend(other.spec.coverage.excluded.iter().cloned());
+        combiner.value("follows", &mut coverage.follows_cluster, &other.spec.coverage.follows_cluster);
         combiner.value("verify", verify_ms, &other.spec.verify_ms);
         combiner.value("keep", keep, &other.spec.keep);
         combiner.value("pause", pause_ms, &other.spec.pause_ms);
@@ -254,6 +278,7 @@ impl BackupResult {
             mark: None,
             skips_retry: false,
             findings: Findings::default(),
+            state_digest: None,
         }
     }
 

@@ -52,6 +52,22 @@ impl Home {
     pub fn name(&self) -> VolumeName {
         name(&self.service, self.slot, self.kind, &self.path)
     }
+
+    /// Returns `true` if a service writes to this very path on the home's node. A template stands for many paths.
+    pub fn is_one_directory(&self) -> bool {
+        self.kind == HomeKind::Written && !has_template(&self.path)
+    }
+
+    /// Returns `true` if one of the two paths contains the other.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        is_within(&self.path, &other.path) || is_within(&other.path, &self.path)
+    }
+
+    /// Returns `true` if the path is empty because the disk with its data is not mounted.
+    pub fn lacks_disk(&self, is_empty: bool, file_system: Option<u64>) -> bool {
+        // Another id alone proves nothing, because some file systems get a new id when their device is renumbered.
+        is_empty && self.file_system.is_some() && file_system != self.file_system
+    }
 }
 
 /// Returns the name of a home. Names are stored in intent, so their form must never change.

@@ -108,9 +108,7 @@ fn unmounted(home: &Home, finding: PathFinding) -> Option<Unmounted> {
         return matches!(finding.state, PathState::Empty | PathState::Filled).then_some(Unmounted::Share);
     }
 
-    // Another id alone proves nothing, because some file systems get a new id when their device is renumbered.
-    let is_other = home.file_system.is_some() && finding.file_system != home.file_system;
-    (is_other && finding.state == PathState::Empty).then_some(Unmounted::Disk)
+    home.lacks_disk(finding.state == PathState::Empty, finding.file_system).then_some(Unmounted::Disk)
 }
 
 /// Reports a node condition for as long as a task waits for a disk.

@@ -125,7 +125,7 @@ impl Mounts {
         }
 
         docker_paths::substitute(spec, &self.api_socket, self.volumes.directory());
-        let gates = self.volumes.gates.enter(&self.volumes.written_by(&spec.mounts)).await;
+        let gates = self.volumes.gates.enter(&self.volumes.gates_of(&spec.mounts)).await;
 
         for point in points {
             let Some(volume) = point.volume() else { continue };

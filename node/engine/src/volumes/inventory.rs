@@ -41,6 +41,8 @@ pub struct Inventory {
     pub volumes: BTreeMap<VolumeName, StoredCopy>,
     /// The free space on the file system of the volumes.
     pub free_bytes: Option<u64>,
+    /// Whether that file system may store files in less space than their size.
+    pub may_compress: bool,
     /// The requested host paths that do not exist.
     pub missing_paths: Vec<String>,
     /// Whether the node can run scheduled backups.
@@ -123,6 +125,7 @@ impl Volumes {
         Inventory {
             volumes,
             free_bytes: DiskSpace::of(&self.directory).map(|space| space.free_bytes),
+            may_compress: super::room::may_compress(&self.directory),
             missing_paths: request
                 .paths
                 .iter()

@@ -1,37 +1,50 @@
 //! Captures volumes as they are at one instant, so that they can be archived at the client's speed.
 //!
-//! A copy is consistent only if nothing writes while it is made. This holds for clones too, because each file is
-//! cloned separately. File times prove nothing, because writes through `mmap` need not change them. See
-//! `docs/internals/storage.md#backups`.
+//! A copy is consistent only if nothing writes during its last pass. This holds for clones too, because each file is
+//! cloned separately. See `docs/internals/storage.md#backups`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use shoal_api::snapshot::{PAUSE_MAX, SnapshotReport};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::{ContainerState, Runtime, RuntimeError};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::Volumes;
 use super::gates::Closed;
+use super::host_directory::{self, HostDirectory};
+use super::mirror::Mirror;
 use super::staging::Staging;
 
-/// The longest pause for cloning files if the client has not asked for a pause.
-const UNASKED_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The time to wait for tasks that are starting, and for an export that reads a volume in place.
 const GATE_TIMEOUT: Duration = Duration::from_mins(2);
 /// If the daemon hangs, tasks resume by themselves this long after the limit of their pause.
 const RESUME_MARGIN: Duration = Duration::from_secs(5);
 
-/// Tasks write to a volume, and the client has not allowed a pause that is long enough to copy it.
+/// The data that one snapshot captures.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Subjects {
+    pub volumes: BTreeSet<VolumeName>,
+    pub host_directories: Vec<HostDirectory>,
+}
+
+impl Subjects {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &VolumeName> {
+        self.volumes.iter().chain(self.host_directories.iter().map(|directory| &directory.home))
+    }
+}
+
+/// The changes could not be copied within the limit of the pause.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "containers or tasks can write to volume {0}, and the file system cannot clone it in a short pause: add --pause \
-     to pause them while the volume is copied"
-)]
-pub(crate) struct PauseNeeded(VolumeName);
+#[error("copying the changes took longer than {0:?}, so the tasks were resumed")]
+pub(crate) struct PauseTooShort(Duration);
 
 /// The context of an error that has occurred while tasks were paused.
 #[derive(Debug, thiserror::Error)]
@@ -43,62 +56,76 @@ pub(crate) struct PausedInVain {
 /// Volumes whose contents do not change for as long as this value exists.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    pub(crate) staging: Staging,
+    pub(crate) staging: Arc<Staging>,
     /// Idle volumes that could not be copied, usually for lack of space. Their tasks wait until this is dropped.
     pub(crate) in_place: BTreeMap<VolumeName, Closed>,
     pub(crate) report: SnapshotReport,
 }
 
-/// The containers that can write to some volumes.
+/// The containers that can write to the subjects.
 #[derive(Default)]
 struct Writers {
     /// The runtimes of the tasks and of the standalone containers, each with the IDs of its writers.
     containers: Vec<(Runtime, Vec<String>)>,
-    volumes: BTreeSet<VolumeName>,
+    /// The directories that are copied during the pause. A host directory is never read in place, so it is always here.
+    directories: BTreeMap<VolumeName, PathBuf>,
 }
 
-impl Writers {
-    fn count(&self) -> usize {
-        self.containers.iter().map(|(_, ids)| ids.len()).sum()
-    }
-}
+type Mirrors = BTreeMap<VolumeName, Mirror>;
 
-/// Takes a snapshot. `pause` is the longest pause that the client allows. Dropping the future resumes all tasks.
+/// Takes a snapshot. Dropping the future resumes all tasks.
 pub(crate) async fn take(
     runtime: &Runtime,
     volumes: &Volumes,
-    names: &BTreeSet<VolumeName>,
-    pause: Option<Duration>,
+    subjects: &Subjects,
+    pause_max: Duration,
 ) -> anyhow::Result<Snapshot> {
     let _turn = volumes.gates.turn().await;
-    let staging = Staging::create(volumes).await.context("cannot create a directory for the snapshot")?;
-    let closed = timeout(GATE_TIMEOUT, volumes.gates.close(names)).await;
-    let mut closed = closed.context("a starting task or another export is holding the volume: try again later")?;
-    // An anonymous volume may have been removed with its container in the meantime.
-    closed.retain(|name, _| volumes.find(name).is_some());
+    let staging = Arc::new(Staging::create(volumes).context("cannot create a directory for the snapshot")?);
+    let copier = Copier { staging: &staging, cancelled: CancellationToken::new() };
+    let _cancels_on_drop = copier.cancelled.clone().drop_guard();
 
-    let mut writers = Writers::default();
-    for runtime in std::iter::once(runtime).chain(volumes.standalone_runtime.get()) {
-        add_writers(&mut writers, runtime, volumes, names).await?;
+    // Tasks can still start and stop during these passes, which may take hours.
+    let mut mirrors = Mirrors::new();
+    copier.add(&mut mirrors, &Writers::find(runtime, volumes, subjects)?.directories).await?;
+    let mut mirrors = each(mirrors, Mirror::prepare).await?;
+    if subjects.volumes.iter().any(|name| mirrors.contains_key(name) && staging.can_clone(&volumes.path(name.as_str())))
+    {
+        // Cloning a file first writes its dirty pages to disk. Most of that can be done before the pause.
+        let directory = staging.directory().to_owned();
+        spawn_blocking(move || shoal_sys::file::sync_file_system(&directory)).await??;
     }
 
-    let reflink = closed.keys().all(|name| staging.can_clone(&volumes.path(name.as_str())));
-    let mut report = SnapshotReport { consistent: true, reflink, ..SnapshotReport::default() };
+    let mut gates = subjects.volumes.clone();
+    if !subjects.host_directories.is_empty() {
+        gates.insert(host_directory::gate());
+    }
+    let closed = timeout(GATE_TIMEOUT, volumes.gates.close(&gates)).await;
+    let mut closed = closed.context("a starting task or another export is holding the volume: try again later")?;
 
-    if !writers.volumes.is_empty() {
-        let paused = copy_paused(volumes, &staging, &writers, pause).await?;
+    // An anonymous volume may have been removed with its container in the meantime.
+    let is_gone = |name: &VolumeName| subjects.volumes.contains(name) && volumes.find(name).is_none();
+    mirrors.retain(|name, _| !is_gone(name));
+    let writers = Writers::find(runtime, volumes, subjects)?;
+    copier.add(&mut mirrors, &writers.directories).await?;
+
+    let reflink = subjects.volumes.iter().all(|name| staging.can_clone(&volumes.path(name.as_str())));
+    let mut report = SnapshotReport { consistent: true, reflink, ..SnapshotReport::default() };
+    let mirrors = if writers.count() == 0 {
+        each(mirrors, Mirror::complete).await?
+    } else {
+        let (mirrors, paused) = complete_paused(mirrors, &writers, pause_max.min(PAUSE_MAX)).await?;
         report.paused_tasks = writers.count() as u64;
         report.paused_ms = paused.as_millis() as u64;
-        closed.retain(|name, _| !writers.volumes.contains(name));
-    }
+        mirrors
+    };
+
+    closed.retain(|name, _| subjects.volumes.contains(name) && !is_gone(name) && !mirrors.contains_key(name));
+    copier.assemble(volumes, mirrors).await?;
 
     let mut in_place = BTreeMap::new();
     for (name, gate) in closed {
-        let copied = async {
-            staging.check_space(&[volumes.path(name.as_str())]).await?;
-            staging.copy(volumes, &name).await
-        };
-        if let Err(error) = copied.await {
+        if let Err(error) = copier.copy_idle(volumes, &name).await {
             tracing::info!(volume = %name, %error, "exporting a volume in place; its tasks cannot start meanwhile");
             staging.discard(&name).await?;
             in_place.insert(name, gate);
@@ -108,84 +135,129 @@ pub(crate) async fn take(
     Ok(Snapshot { staging, in_place, report })
 }
 
-async fn add_writers(
-    writers: &mut Writers,
-    runtime: &Runtime,
-    volumes: &Volumes,
-    names: &BTreeSet<VolumeName>,
-) -> anyhow::Result<()> {
-    let mut ids = Vec::new();
-    for container in runtime.list() {
-        if matches!(container.state, ContainerState::Exited(_)) {
-            continue;
-        }
-        let spec = match runtime.spec(&container.id) {
-            Ok(spec) => spec,
-            Err(RuntimeError::Missing(_)) => continue,
-            Err(error) => return Err(error.into()),
-        };
+struct Copier<'a> {
+    staging: &'a Arc<Staging>,
+    cancelled: CancellationToken,
+}
 
-        let written = &volumes.written_by(&spec.mounts) & names;
-        if !written.is_empty() {
-            ids.push(container.id);
-            writers.volumes.extend(written);
+impl Copier<'_> {
+    /// Adds a mirror for each directory that has none, if the disk has room for them.
+    async fn add(&self, mirrors: &mut Mirrors, directories: &BTreeMap<VolumeName, PathBuf>) -> anyhow::Result<()> {
+        let mut new = directories.clone();
+        new.retain(|name, _| !mirrors.contains_key(name));
+        self.staging.check_space(&new.values().cloned().collect::<Vec<_>>()).await?;
+
+        for (name, directory) in new {
+            let mirror = Mirror::new(self.staging, &name, directory, self.cancelled.clone())?;
+            mirrors.insert(name, mirror);
         }
+        Ok(())
     }
 
-    writers.containers.push((runtime.clone(), ids));
+    async fn assemble(&self, volumes: &Volumes, mirrors: Mirrors) -> anyhow::Result<()> {
+        for (name, mirror) in mirrors {
+            let destination = self.staging.add(volumes, &name)?;
+            let assembled = spawn_blocking(move || mirror.assemble(&destination)).await?;
+            assembled.with_context(|| format!("cannot copy volume {name}"))?;
+        }
+        Ok(())
+    }
+
+    async fn copy_idle(&self, volumes: &Volumes, name: &VolumeName) -> anyhow::Result<()> {
+        let mut mirrors = Mirrors::new();
+        self.add(&mut mirrors, &[(name.clone(), volumes.path(name.as_str()))].into()).await?;
+        self.assemble(volumes, each(mirrors, Mirror::complete).await?).await
+    }
+}
+
+/// Runs a pass of each mirror on another thread.
+async fn each(mut mirrors: Mirrors, pass: fn(&mut Mirror) -> io::Result<()>) -> anyhow::Result<Mirrors> {
+    let passes = spawn_blocking(move || {
+        for (name, mirror) in &mut mirrors {
+            pass(mirror).with_context(|| format!("cannot copy volume {name}"))?;
+        }
+        Ok(mirrors)
+    });
+    passes.await?
+}
+
+impl Writers {
+    fn find(runtime: &Runtime, volumes: &Volumes, subjects: &Subjects) -> anyhow::Result<Self> {
+        let mut writers = Self::default();
+        for directory in &subjects.host_directories {
+            writers.directories.insert(directory.home.clone(), directory.path.clone());
+        }
+        for runtime in std::iter::once(runtime).chain(volumes.standalone_runtime.get()) {
+            writers.add(runtime, volumes, subjects)?;
+        }
+        Ok(writers)
+    }
+
+    fn add(&mut self, runtime: &Runtime, volumes: &Volumes, subjects: &Subjects) -> anyhow::Result<()> {
+        let mut ids = Vec::new();
+        for container in runtime.list() {
+            if matches!(container.state, ContainerState::Exited(_)) {
+                continue;
+            }
+            let spec = match runtime.spec(&container.id) {
+                Ok(spec) => spec,
+                Err(RuntimeError::Missing(_)) => continue,
+                Err(error) => return Err(error.into()),
+            };
+
+            let written = &volumes.written_by(&spec.mounts) & &subjects.volumes;
+            let writes_to_host =
+                subjects.host_directories.iter().any(|directory| directory.is_written_by(&spec.mounts));
+            if writes_to_host || !written.is_empty() {
+                ids.push(container.id);
+            }
+            for name in written {
+                self.directories.insert(name.clone(), volumes.path(name.as_str()));
+            }
+        }
+
+        self.containers.push((runtime.clone(), ids));
+        Ok(())
+    }
+
+    fn count(&self) -> usize {
+        self.containers.iter().map(|(_, ids)| ids.len()).sum()
+    }
+}
+
+/// Fails if a container can write to a host directory.
+pub(crate) fn check_unwritten(runtime: &Runtime, volumes: &Volumes, directory: &HostDirectory) -> anyhow::Result<()> {
+    let subjects = Subjects { host_directories: vec![directory.clone()], ..Subjects::default() };
+    let writers = Writers::find(runtime, volumes, &subjects)?;
+    anyhow::ensure!(writers.count() == 0, "a container writes to {}: stop it first", directory.path.display());
     Ok(())
 }
 
-/// Copies the volumes of `writers` in one pause, and returns its duration.
-async fn copy_paused(
-    volumes: &Volumes,
-    staging: &Staging,
-    writers: &Writers,
-    pause: Option<Duration>,
-) -> anyhow::Result<Duration> {
-    let path = |name: &VolumeName| volumes.path(name.as_str());
-    let slow = writers.volumes.iter().find(|name| !staging.can_clone(&path(name)));
-    if let (Some(name), None) = (slow, pause) {
-        return Err(PauseNeeded(name.clone()).into());
-    }
-    staging.check_space(&writers.volumes.iter().map(path).collect::<Vec<PathBuf>>()).await?;
-
-    if slow.is_none() {
-        // Cloning a file first writes its dirty pages to disk. Most of that can be done before the pause.
-        let directory = std::fs::File::open(staging.directory())?;
-        tokio::task::spawn_blocking(move || rustix::fs::syncfs(directory)).await??;
-    }
-
-    let limit = pause.map_or(UNASKED_PAUSE_MAX, |limit| limit.min(PAUSE_MAX));
+/// Completes the mirrors in one pause, and returns its duration.
+async fn complete_paused(mirrors: Mirrors, writers: &Writers, limit: Duration) -> anyhow::Result<(Mirrors, Duration)> {
     let started = Instant::now();
-    let copied = timeout(limit, async {
+    let completed = timeout(limit, async {
         let mut pauses = Vec::new();
         for (runtime, ids) in &writers.containers {
             pauses.push(runtime.pause(ids, limit + RESUME_MARGIN).await?);
         }
 
-        for name in &writers.volumes {
-            staging.copy(volumes, name).await?;
-        }
+        let mirrors = each(mirrors, Mirror::complete).await?;
 
         for paused in pauses {
             paused.resume().await?;
         }
-        anyhow::Ok(())
+        anyhow::Ok(mirrors)
     });
-    let copied = copied.await;
+    let completed = completed.await;
 
     let duration = started.elapsed();
     tracing::info!(tasks = writers.count(), ms = duration.as_millis() as u64, "paused tasks for a snapshot");
 
-    let first = writers.volumes.first().context("no volume has a writer")?;
-    let error = match copied {
-        Ok(Ok(())) => return Ok(duration),
+    let error = match completed {
+        Ok(Ok(mirrors)) => return Ok((mirrors, duration)),
         Ok(Err(error)) => error,
-        Err(_) if pause.is_none() => PauseNeeded(first.clone()).into(),
-        Err(_) => anyhow!(
-            "the copy took longer than {limit:?}, so the tasks were resumed: raise the limit with --pause-timeout"
-        ),
+        Err(_) => anyhow!(PauseTooShort(limit)),
     };
     Err(error.context(PausedInVain { paused_ms: duration.as_millis() as u64 }))
 }

@@ -1,8 +1,6 @@
-//! Copies volumes into a temporary directory on the same file system.
-//!
-//! The host's `cp` does the work, which preserves owners, links, sparse files and extended attributes.
+//! The temporary directory for copies of volumes, which is on the same file system as the volumes.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -17,8 +15,8 @@ use super::{DATA, Volumes};
 
 /// A copy leaves a twentieth of the file system free for running tasks, but no more than this.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
-/// The error output of `cp` is truncated to this many characters.
-const ERROR_CHARS_MAX: usize = 1_000;
+/// The directory that holds the files of a volume while they are being copied.
+const POOL: &str = "pool";
 
 /// A temporary directory that holds copies in `volumes/NAME`, like a data directory. It is removed when it is dropped,
 /// or else when the next daemon starts.
@@ -30,17 +28,20 @@ pub struct Staging {
 }
 
 impl Staging {
-    pub async fn create(volumes: &Volumes) -> io::Result<Self> {
+    pub fn create(volumes: &Volumes) -> io::Result<Self> {
         let mut staging = Self { directory: volumes.incoming()?, reflink_device: None };
         fs::set_permissions(&staging.directory, fs::Permissions::from_mode(0o700))?;
+        // The copies must not inherit an ACL. This fails if the directory has none.
+        let _ = xattr::remove(&staging.directory, "system.posix_acl_default");
         fs::create_dir(staging.directory.join("volumes"))?;
 
         let probe = staging.directory.join("probe");
-        let mut clone = Command::new("cp");
-        clone.arg("--reflink=always").arg(&probe).arg(probe.with_extension("clone"));
-        if fs::write(&probe, "probe").is_ok() && run(&mut clone).await.is_ok_and(|output| output.status.success()) {
-            staging.reflink_device = Some(fs::metadata(&probe)?.dev());
-        }
+        let clone = || -> io::Result<u64> {
+            fs::write(&probe, "probe")?;
+            rustix::fs::ioctl_ficlone(File::create(probe.with_extension("clone"))?, File::open(&probe)?)?;
+            Ok(fs::metadata(&probe)?.dev())
+        };
+        staging.reflink_device = clone().ok();
         Ok(staging)
     }
 
@@ -78,27 +79,17 @@ impl Staging {
         Ok(())
     }
 
-    /// Copies or clones a volume. Nothing may write to the volume meanwhile.
-    pub async fn copy(&self, volumes: &Volumes, name: &VolumeName) -> anyhow::Result<()> {
-        let data = volumes.path(name.as_str());
-        let inode = || fs::metadata(&data).map(|metadata| metadata.ino()).ok();
-        let before = inode();
+    pub(super) fn pool(&self, name: &VolumeName) -> PathBuf {
+        self.top(name).join(POOL)
+    }
 
+    /// Copies the metadata of a volume, and returns the empty directory for its contents. A home has no metadata.
+    pub(super) fn add(&self, volumes: &Volumes, name: &VolumeName) -> io::Result<PathBuf> {
         fs::create_dir_all(self.path(name))?;
-        copy_metadata(shoal_sys::file::parent(&data), &self.top(name))?;
-
-        let mut cp = Command::new("cp");
-        if self.can_clone(&data) {
-            // Btrfs cannot clone files that have copy-on-write disabled, so `cp` must be allowed to copy them.
-            cp.arg("--reflink=auto");
+        if let Some(volume) = volumes.find(name) {
+            copy_metadata(shoal_sys::file::parent(&volume.data), &self.top(name))?;
         }
-        cp.arg("-a").arg(data.join(".")).arg(self.path(name));
-        let output = run(&mut cp).await.context("cannot run `cp`")?;
-
-        let errors: String = String::from_utf8_lossy(&output.stderr).chars().take(ERROR_CHARS_MAX).collect();
-        ensure!(output.status.success(), "cannot copy volume {name}: {}", errors.trim().replace('\n', "; "));
-        ensure!(inode() == before, "volume {name} was removed or replaced while it was being copied");
-        Ok(())
+        Ok(self.path(name))
     }
 
     /// Removes a partial copy.

@@ -2,18 +2,20 @@
 //!
 //! Each run opens its repository by itself, and then asks for the data. See `docs/internals/storage.md#captures`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use futures::StreamExt;
+use shoal_api::snapshot::PAUSE_DEFAULT;
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::backups::{BackupMark, BackupSpec};
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_engine::tasks::Capture;
 use shoal_engine::volumes::Marks;
+use shoal_engine::volumes::snapshot::Subjects;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -90,13 +92,20 @@ async fn serve(node: &BackupAccess, mut requests: Vec<Request>) {
         return serve_state(node, requests).await;
     }
 
-    let names: BTreeSet<VolumeName> = requests.iter().filter_map(|request| request.spec.volume.clone()).collect();
-    let pause = requests.iter().filter_map(|request| request.spec.pause_ms).max().map(Duration::from_millis);
+    let mut subjects = Subjects::default();
+    let mut pause_max = Duration::ZERO;
+    for Request { spec, source, .. } in &requests {
+        pause_max = pause_max.max(pause_max_of(spec));
+        match source {
+            Some(Source { directory: Some(directory), .. }) => subjects.host_directories.push(directory.clone()),
+            Some(_) | None => subjects.volumes.extend(spec.volume.clone()),
+        }
+    }
     let cluster = node.cluster();
     let own = (cluster.task_router)(cluster.about.id);
 
     let taken = tokio::select! {
-        taken = Capture::take(&*own, names, pause) => taken,
+        taken = Capture::take(&*own, subjects, pause_max) => taken,
         // Dropping the capture resumes its tasks.
         () = until_abandoned(&mut requests) => return,
     };
@@ -108,6 +117,10 @@ async fn serve(node: &BackupAccess, mut requests: Vec<Request>) {
             }
         }
     }
+}
+
+pub(super) fn pause_max_of(spec: &BackupSpec) -> Duration {
+    spec.pause_ms.map_or(PAUSE_DEFAULT, Duration::from_millis)
 }
 
 /// Completes when no run waits for the capture any more.

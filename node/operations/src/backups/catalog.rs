@@ -44,6 +44,8 @@ pub(super) struct Origin {
     pub(super) node: String,
     /// All zeros for the cluster's state.
     pub(super) volume: Identity,
+    /// Whether a change of the cluster's state has started the backup, instead of its schedule or an operator.
+    pub(super) follows_change: bool,
 }
 
 /// The place of a backup among the other backups of its repository.
@@ -118,7 +120,13 @@ impl Backup {
     fn of(manifest: &Snapshot, archive: &Snapshot) -> Option<Self> {
         let first_id = short(manifest.tag("completes")?);
         let volume = Identity { since_ms: archive.number("created")?, moves: archive.number("moves")? };
-        let origin = Origin { cluster: archive.hostname.clone(), node: archive.tag("node")?.to_owned(), volume };
+        let node = archive.tag("node")?.to_owned();
+        let origin = Origin {
+            cluster: archive.hostname.clone(),
+            node,
+            volume,
+            follows_change: archive.tag("after") == Some("change"),
+        };
 
         Some(Self {
             archive: archive.id.clone(),
@@ -141,6 +149,9 @@ impl Backup {
         )];
         for (branch, (moves, time_ms)) in &position.adopted {
             tags.push(format!("adopts={branch}.{moves}.{time_ms}"));
+        }
+        if origin.follows_change {
+            tags.push("after=change".to_owned());
         }
         tags.join(",")
     }

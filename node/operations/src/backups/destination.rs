@@ -6,12 +6,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
 use shoal_api::units::size;
-use shoal_cluster::intent::model::backups::BackupMark;
+use shoal_cluster::intent::model::backups::{BackupMark, FORMAT_WITH_COVERAGE};
+use shoal_cluster::intent::model::home::Home;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::tasks::{StorageRequest, VolumeRequest};
+use shoal_engine::volumes::exchange::ImportGroup;
+use shoal_engine::volumes::host_directory::HostDirectory;
 use shoal_engine::volumes::inventory::{Inventory, InventoryRequest, StoredCopy};
 use shoal_engine::volumes::{Marks, UNMARKED, users};
+use shoal_sys::random::random;
 
 use super::catalog::Backup;
 use super::choice::Fork;
@@ -21,6 +25,7 @@ use super::volume::Manifest;
 use super::{BackupAccess, choose, lineage};
 use crate::describe::names::{node_name, service_of};
 use crate::volumes::hold::Hold;
+use crate::volumes::homes;
 use crate::volumes::inventories::{self, is_up};
 use crate::volumes::transfer::{self, Staged};
 
@@ -42,7 +47,10 @@ pub(super) struct Destination {
     /// The reason why the restore needs `--force`.
     pub(super) risk: Option<String>,
     force: bool,
+    /// `None` if it does not show whether a backup fits. The node always watches its free space.
     free_bytes: Option<u64>,
+    /// `None` for a volume.
+    directory: Option<HostDirectory>,
 }
 
 /// A backup, and the volume that it replaces.
@@ -94,7 +102,40 @@ impl Destination {
         risk = risk.or(copy.has_contents.then(|| format!("node {place} has a copy of volume {name}")));
 
         let risk = if force { None } else { risk };
-        Ok(Self { name: name.clone(), at, holder, risk, force, free_bytes: inventory.free_bytes })
+        let free_bytes = if inventory.may_compress { None } else { inventory.free_bytes };
+        Ok(Self { name: name.clone(), at, holder, risk, force, free_bytes, directory: None })
+    }
+
+    /// Checks that the node `at` can take the files of a home. Its directory there must be empty or missing.
+    pub(super) async fn check_home(node: &BackupAccess, home: &Home, at: NodeId, force: bool) -> anyhow::Result<Self> {
+        let views = node.cluster().views();
+        let name = home.name();
+        let holder = views.claims().node_of(&name);
+
+        // No hold keeps a task away from a host path, so nothing may be waiting to start on it.
+        for (other, (on, _)) in views.homes.iter().filter(|(_, (_, other))| other.overlaps(home)) {
+            if (*on == at || (Some(*on) == holder && is_up(&views, on)))
+                && let Some(user) = homes::user(&views, other).map(|service| &service.spec)
+            {
+                let is_stopped = user.replicas == 0 || user.mode.is_job();
+                ensure!(is_stopped, "{} is in use: run `shoal service scale {}=0` first", home.path, user.name);
+            }
+        }
+
+        // The node checks the directory when the import begins.
+        let directory = HostDirectory { home: name.clone(), path: home.path.clone().into() };
+        transfer::open(node.cluster(), at, VolumeRequest::ImportDirectory(directory.clone())).await?;
+
+        let mut risk = None;
+        if let Some(holder) = holder
+            && !force
+            && holder != at
+            && views.member(&holder).is_some()
+            && !views.removed.contains_key(&holder)
+        {
+            risk = Some(format!("node {} may have newer data in {}", node_name(&views, &holder), home.path));
+        }
+        Ok(Self { name, at, holder, risk, force, free_bytes: None, directory: Some(directory) })
     }
 
     /// Fails if the restore needs `--force`.
@@ -129,11 +170,28 @@ impl Destination {
         self.holder.is_some()
     }
 
+    /// Returns the request that imports this volume as one of `all`. `id` identifies the restore.
+    fn import(&self, views: &Views, id: [u8; 16], all: &[Replacement]) -> VolumeRequest {
+        if let Some(directory) = &self.directory {
+            return VolumeRequest::ImportDirectory(directory.clone());
+        }
+
+        let others = all.iter().map(|volume| &volume.destination);
+        let size = others.filter(|other| other.at == self.at && other.directory.is_none()).count();
+        let name = self.name.clone();
+        // A node of the previous release replaces one volume after the other.
+        if size == 1 || views.upgrade.in_force < FORMAT_WITH_COVERAGE {
+            VolumeRequest::Import { name, replace: self.force }
+        } else {
+            VolumeRequest::ImportTogether { name, replace: self.force, group: ImportGroup { id, size } }
+        }
+    }
+
     /// Begins to stop the volume's tasks. Dropping the hold starts them again.
     async fn hold(&self, node: &BackupAccess) -> anyhow::Result<Option<Hold>> {
         let views = node.cluster().views();
         let Some(holder) = self.holder.filter(|holder| is_up(&views, holder)) else { return Ok(None) };
-        if holder == self.at && users::services(&views, &self.name).is_empty() {
+        if self.directory.is_some() || (holder == self.at && users::services(&views, &self.name).is_empty()) {
             return Ok(None);
         }
 
@@ -146,6 +204,10 @@ impl Destination {
     ///
     /// This waits, because a node confirms a hold before its report of the stopped tasks arrives here.
     async fn check_idle(&self, node: &BackupAccess) -> anyhow::Result<()> {
+        if self.directory.is_some() {
+            return Ok(());
+        }
+
         let is_idle = |views: &Views| {
             let tasks = users::live_tasks(views, &self.name);
             views.volumes.get(&self.name) == self.holder.as_ref()
@@ -165,7 +227,7 @@ impl Destination {
 
     /// Records the volume's location, and lets its tasks start.
     async fn release(&self, node: &BackupAccess, mut hold: Option<Hold>) -> anyhow::Result<()> {
-        if self.holder == Some(self.at) {
+        if self.holder == Some(self.at) && self.directory.is_none() {
             if let Some(hold) = hold {
                 hold.cancel().await;
             }
@@ -184,12 +246,15 @@ impl Destination {
     }
 }
 
-/// Downloads the backups while the tasks run. It then stops the tasks once, and replaces each volume atomically.
+/// Downloads the backups while the tasks run. It then stops the tasks once, and replaces the volumes of each
+/// node in one step.
 pub(super) async fn replace(node: &BackupAccess, volumes: &[Replacement], progress: &Progress) -> anyhow::Result<()> {
     let cluster = node.cluster();
     let mut downloads = Vec::new();
+    let id = random();
     for volume in volumes {
-        downloads.push(volume.download(node, progress).await?);
+        let request = volume.destination.import(&cluster.views(), id, volumes);
+        downloads.push(volume.download(node, request, progress).await?);
     }
 
     let mut holds = Vec::new();
@@ -201,7 +266,7 @@ pub(super) async fn replace(node: &BackupAccess, volumes: &[Replacement], progre
             hold.stopped().await?;
         }
         // The tasks may have written their first data since the check.
-        if !destination.force {
+        if !destination.force && destination.directory.is_none() {
             Destination::check(node, &destination.name, destination.at, false).await?.check_allowed()?;
         }
         destination.check_idle(node).await?;
@@ -210,19 +275,23 @@ pub(super) async fn replace(node: &BackupAccess, volumes: &[Replacement], progre
     // A task must not start with only some of its volumes replaced, so the client can no longer cancel.
     let _uninterrupted = progress.uninterrupted.lock().await;
     let (staged, manifests): (Vec<Staged>, Vec<Manifest>) = downloads.into_iter().unzip();
-    for result in join_all(staged.into_iter().map(Staged::commit)).await {
-        result?;
-    }
+    let results = join_all(staged.into_iter().map(Staged::commit)).await;
+    let errors: Vec<String> = results.into_iter().filter_map(Result::err).map(|error| error.to_string()).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("; "));
 
     let mut choices = Vec::new();
     for (volume, manifest) in volumes.iter().zip(manifests) {
-        let Destination { name, at, .. } = &volume.destination;
+        let Destination { name, at, directory, .. } = &volume.destination;
         let request = StorageRequest::Label { name: name.clone(), labels: manifest.labels };
         transfer::finish((cluster.task_router)(*at).storage(request).await?).await?;
         // A copy under another name has no history.
         if volume.chosen.history.volume.as_ref() == Some(name) {
             let (marks, continuations) = volume.continuations(manifest.marks);
-            transfer::mark(cluster, *at, name, marks).await?;
+            let request = match directory.clone() {
+                Some(directory) => StorageRequest::MarkDirectory { directory, marks },
+                None => StorageRequest::Mark { name: name.clone(), marks },
+            };
+            transfer::finish((cluster.task_router)(*at).storage(request).await?).await?;
             choices.extend(continuations.into_iter().map(|continuation| (volume, continuation)));
         }
     }
@@ -237,15 +306,19 @@ pub(super) async fn replace(node: &BackupAccess, volumes: &[Replacement], progre
 }
 
 impl Replacement {
-    async fn download(&self, node: &BackupAccess, progress: &Progress) -> anyhow::Result<(Staged, Manifest)> {
-        let Destination { name, at, force, .. } = &self.destination;
+    async fn download(
+        &self,
+        node: &BackupAccess,
+        request: VolumeRequest,
+        progress: &Progress,
+    ) -> anyhow::Result<(Staged, Manifest)> {
+        let Destination { name, at, .. } = &self.destination;
         let place = node_name(&node.cluster().views(), at);
         progress.step(format!("Restoring volume {name} on node {place} from {}", self.chosen.describe()));
 
         let restic = &self.chosen.source().restic;
         let backup = &self.chosen.found.backup;
         let manifest = restic.manifest(backup).await.map_err(|error| anyhow::anyhow!("{error:#}\n{DAMAGED}"))?;
-        let request = VolumeRequest::Import { name: name.clone(), replace: *force };
         let session = transfer::open(node.cluster(), *at, request).await?;
 
         let staged = transfer::stage(session, restic.archive(backup)?).await.inspect_err(|_| restic.discard_cache());
@@ -309,10 +382,10 @@ fn start_of(branch: String) -> BackupMark {
 /// Keeps the node of a volume from completing or removing its backups until the result is dropped.
 pub(super) async fn suspend_backups(node: &BackupAccess, name: &VolumeName) -> anyhow::Result<Option<Hold>> {
     let views = node.cluster().views();
-    let holder = views.volumes.get(name).filter(|holder| is_up(&views, holder));
+    let holder = views.claims().node_of(name).filter(|holder| is_up(&views, holder));
     let Some(holder) = holder else { return Ok(None) };
 
-    let mut hold = Hold::begin(node.cluster(), *holder, StorageRequest::SuspendBackups([name.clone()].into())).await?;
+    let mut hold = Hold::begin(node.cluster(), holder, StorageRequest::SuspendBackups([name.clone()].into())).await?;
     hold.stopped().await?;
     Ok(Some(hold))
 }

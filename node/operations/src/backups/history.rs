@@ -214,6 +214,12 @@ impl Chosen {
         self.history.describe(&self.found)
     }
 
+    /// Chooses the previous backup in the branch. Returns `false` if there is none.
+    pub(super) fn go_back(&mut self) -> bool {
+        let previous = self.ancestors().nth(1).and_then(|token| self.source().catalog.with_token(token)).cloned();
+        previous.map(|previous| self.found.backup = previous).is_some()
+    }
+
     /// Returns the tokens of this backup and of the earlier backups in its branch, starting with the newest.
     fn ancestors(&self) -> impl Iterator<Item = &str> {
         let branch = self.source().catalog.branch(&self.found.backup.mark().branch).iter().rev();

@@ -10,10 +10,10 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::catalog::{ARCHIVE, Backup, Catalog, MANIFEST, Origin, Position, Snapshot, short};
 use super::choice::{self, CHOICE, Choice};
-use super::restic::{Archive, Restic};
+use super::restic::{Archive, Failure, Restic};
 
 /// The maximum number of snapshots on one command line.
-const FORGOTTEN_MAX: usize = 1_000;
+const ARGUMENTS_MAX: usize = 1_000;
 /// Each snapshot is a small file, so listing them is limited by latency. restic's default is 2 or 5 connections.
 const LISTING_CONNECTIONS: usize = 32;
 /// If the cache lacks more snapshots than this, all are read. restic reads named snapshots one after the other.
@@ -72,7 +72,7 @@ impl Restic {
         Ok(Catalog::new(snapshots, unreadable))
     }
 
-    /// restic skips a snapshot that it cannot read, and exits with 0, so its output is compared with the file names.
+    /// restic before 0.20 skips a snapshot that it cannot read, so its output is compared with the file names.
     async fn catalog_of(&self, ids: BTreeSet<String>, known: Vec<Snapshot>) -> anyhow::Result<Catalog> {
         let catalog = self.read_missing(ids, known).await?;
         if catalog.unreadable.is_empty() {
@@ -87,12 +87,46 @@ impl Restic {
     async fn read_missing(&self, mut ids: BTreeSet<String>, mut snapshots: Vec<Snapshot>) -> anyhow::Result<Catalog> {
         snapshots.retain(|snapshot| ids.remove(&snapshot.id));
         if !ids.is_empty() {
-            let named = if ids.len() > NAMED_MAX { Vec::new() } else { ids.iter().cloned().collect() };
-            let read = self.read_snapshots(named).await?;
+            let read = self.read_readable(&Vec::from_iter(ids.iter().cloned())).await?;
             snapshots.extend(read.into_iter().filter(|snapshot| ids.remove(&snapshot.id)));
             self.cache_snapshots(&snapshots);
         }
         Ok(Catalog::new(snapshots, ids.into_iter().collect()))
+    }
+
+    /// Reads at least those of the snapshots that can be read.
+    ///
+    /// Since version 0.20, restic lists nothing if one snapshot is damaged. The list is then halved until the damaged
+    /// snapshots are found.
+    async fn read_readable(&self, ids: &[String]) -> anyhow::Result<Vec<Snapshot>> {
+        let mut failed = vec![ids];
+        match self.read_snapshots(if ids.len() > NAMED_MAX { Vec::new() } else { ids.to_vec() }).await {
+            Ok(snapshots) => return Ok(snapshots),
+            Err(error) => self.check_damage(error).await?,
+        }
+
+        let mut snapshots = Vec::new();
+        while let Some(ids) = failed.pop() {
+            if ids.len() == 1 {
+                continue;
+            }
+            for part in ids.chunks(ids.len().div_ceil(2).min(ARGUMENTS_MAX)) {
+                match self.read_snapshots(part.to_vec()).await {
+                    Ok(read) => snapshots.extend(read),
+                    Err(error) => {
+                        self.check_damage(error).await?;
+                        failed.push(part);
+                    }
+                }
+            }
+        }
+        Ok(snapshots)
+    }
+
+    /// Returns the error of a listing, unless a damaged snapshot can be its cause.
+    async fn check_damage(&self, error: anyhow::Error) -> anyhow::Result<()> {
+        let has_exited = error.downcast_ref::<Failure>().is_some_and(Failure::has_exited);
+        if has_exited && self.ids().await.is_ok() { Ok(()) } else { Err(error) }
     }
 
     /// Reads the snapshots with these IDs, or else all snapshots.
@@ -178,7 +212,7 @@ impl Restic {
 
     /// Removes snapshots, and frees their space.
     pub(super) async fn forget(&self, ids: &[&str]) -> anyhow::Result<()> {
-        let mut chunks = ids.chunks(FORGOTTEN_MAX).peekable();
+        let mut chunks = ids.chunks(ARGUMENTS_MAX).peekable();
         while let Some(ids) = chunks.next() {
             let command: &[&str] = if chunks.peek().is_some() { &["forget"] } else { &["forget", "--prune"] };
             if self.run(&[command, ids].concat(), &[]).await.is_err() {

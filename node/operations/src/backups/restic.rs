@@ -23,6 +23,8 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::variables;
+
 /// A command fails if it makes no progress for this long.
 const STALL_MAX: Duration = Duration::from_mins(3);
 /// How often the progress is checked within that time.
@@ -85,6 +87,11 @@ pub(super) struct Failure {
 }
 
 impl Failure {
+    /// Returns `false` if restic has stalled or was killed.
+    pub(super) fn has_exited(&self) -> bool {
+        self.exit_code.is_some()
+    }
+
     pub(super) fn is_missing_repository(&self) -> bool {
         self.exit_code == Some(EXIT_NO_REPOSITORY)
     }
@@ -172,7 +179,8 @@ impl Restic {
                 command.env(name, value);
             }
         }
-        command.envs(&self.env).env("RESTIC_REPOSITORY", &self.location).env("RESTIC_PASSWORD", &self.password);
+        command.envs(self.env.iter().filter(|(name, _)| variables::is_passed(name)));
+        command.env("RESTIC_REPOSITORY", &self.location).env("RESTIC_PASSWORD", &self.password);
         if let Some(key) = &self.key {
             command.env("RESTIC_KEY_HINT", key);
         }

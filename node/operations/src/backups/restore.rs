@@ -14,19 +14,19 @@ use shoal_engine::volumes::users;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::BackupAccess;
 use super::destination::{self, Destination, Replacement};
 use super::groups::Groups;
 use super::history::{self, Chosen, History};
 use super::progress::Progress;
-use super::setup::{check_ready, check_supported};
+use super::setup::check_ready;
 use super::state::recovery;
 use super::target::{NO_TARGET, Target};
+use super::{BackupAccess, coverage};
 use crate::cluster::{as_user, current_user};
 use crate::describe::names::node_name;
-use crate::volumes::anonymous;
 use crate::volumes::hold::Hold;
 use crate::volumes::inventories::is_up;
+use crate::volumes::{anonymous, homes};
 
 const CHOOSE: &str = "List the backups with `shoal backup snapshots`, and name one with --snapshot.";
 /// The maximum number of volumes in one restore.
@@ -38,7 +38,7 @@ enum Checked {
     /// The holds suspend the backups of the volumes.
     Volumes {
         volumes: Vec<Replacement>,
-        _suspended: Vec<Hold>,
+        suspended: Vec<Hold>,
     },
 }
 
@@ -94,14 +94,17 @@ async fn check_volumes(
     let mut destinations = Vec::new();
     for source in &sources {
         let name = VolumeName::new(request.name.as_deref().unwrap_or(source.as_str()))?;
-        check_supported(&views, &name)?;
+        coverage::check_supported(&views, &name)?;
         if request.name.is_none()
             && let Some(advice) = advice_for_successor(&views, source)
         {
             bail!(advice);
         }
         let at = at.unwrap_or_else(|| choose_node(&views, &name, node.cluster().about.id));
-        let destination = Destination::check(node, &name, at, request.force).await?;
+        let destination = match views.homes.get(&name) {
+            Some((_, home)) => Destination::check_home(node, home, at, request.force).await?,
+            None => Destination::check(node, &name, at, request.force).await?,
+        };
         if !request.is_dry_run {
             destination.check_allowed()?;
         }
@@ -129,9 +132,10 @@ async fn check_volumes(
     let mut planned = BTreeMap::new();
     for (destination, (_, chosen)) in destinations.into_iter().zip(backups) {
         destination.check_space(&views, &chosen.found.backup, &mut planned)?;
-        volumes.push(Replacement { destination, chosen, gets_schedules: false });
+        let gets_schedules = coverage::covers(&views, &destination.name);
+        volumes.push(Replacement { destination, chosen, gets_schedules });
     }
-    Ok(Checked::Volumes { volumes, _suspended: suspended })
+    Ok(Checked::Volumes { volumes, suspended })
 }
 
 /// Says how to restore an anonymous volume whose service was created again, and so mounts a volume with another name.
@@ -196,10 +200,11 @@ async fn run(
     checked: Checked,
     progress: &Progress,
 ) -> anyhow::Result<Vec<String>> {
-    let volumes = match &checked {
-        Checked::State(chosen) => return recovery::run(node, chosen, request, progress).await,
-        Checked::Volumes { volumes, .. } => volumes,
+    let (volumes, _suspended) = match checked {
+        Checked::State(chosen) => return recovery::run(node, *chosen, request, progress).await,
+        Checked::Volumes { volumes, suspended } => (volumes, suspended),
     };
+    let volumes = volumes.as_slice();
 
     let views = node.cluster().views();
     let starting = check_services(&views, volumes, progress);
@@ -283,9 +288,10 @@ fn show_plan(views: &Views, volumes: &[Replacement], progress: &Progress) {
 /// Prefers the volume's own node, then the node of a volume that is mounted with it, and then a node that suits its
 /// services.
 fn choose_node(views: &Views, name: &VolumeName, own: NodeId) -> NodeId {
-    let services = users::services(views, name);
+    let mut services = users::services(views, name);
+    services.extend(homes::user(views, name));
     let neighbours = services.iter().flat_map(|service| companions(views, service, name)).map(|(_, node)| node);
-    let mut tied = views.volumes.get(name).copied().into_iter().chain(neighbours);
+    let mut tied = views.claims().node_of(name).into_iter().chain(neighbours);
     if let Some(node) = tied.find(|node| is_up(views, node)) {
         return node;
     }

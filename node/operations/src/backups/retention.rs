@@ -16,13 +16,20 @@ const EPOCH_WEEKDAY: u64 = 3;
 type PeriodOf = fn(u64) -> String;
 
 /// Returns the backups of one branch that have expired. Other branches keep all their backups.
+///
+/// The backups that changes have started are counted separately, so that no number of changes displaces the others.
 pub(super) fn expired<'a>(
     catalog: &'a Catalog,
     branch: &str,
     cluster: &str,
     policy: Policy,
 ) -> impl Iterator<Item = &'a Backup> {
-    let own: Vec<&Backup> = catalog.branch(branch).iter().filter(|one| one.origin.cluster == cluster).collect();
+    let own = catalog.branch(branch).iter().filter(|one| one.origin.cluster == cluster);
+    let (after_changes, others) = own.partition(|backup| backup.origin.follows_change);
+    expired_among(others, policy).chain(expired_among(after_changes, Policy { has_next: false, ..policy }))
+}
+
+fn expired_among(own: Vec<&Backup>, policy: Policy) -> impl Iterator<Item = &Backup> {
     let mut times: Vec<u64> = own.iter().map(|backup| backup.time_ms).collect();
     if policy.has_next {
         times.push(policy.now_ms);

@@ -12,15 +12,14 @@ use shoal_cluster::{Command, ObjectId, Views};
 use shoal_engine::tasks::Capture;
 use tokio::sync::OwnedRwLockReadGuard;
 
-use super::capture::{Captured, Ticket};
+use super::capture::{Captured, Ticket, pause_max_of};
 use super::catalog::{Catalog, Origin, Position, short};
 use super::lineage::{self, Memory};
 use super::repository::Contents;
 use super::restic::Restic;
 use super::retention::{self, Policy};
-use super::setup::check_supported;
 use super::volume::Source;
-use super::{BackupAccess, findings};
+use super::{BackupAccess, coverage, findings, state};
 
 /// A run is not retried after it has paused tasks for longer than this.
 const HARMLESS_PAUSE_MS: u64 = 1_000;
@@ -39,7 +38,13 @@ pub(super) struct Run {
 
 impl Run {
     /// Returns `None` until this node knows the schedule's volume.
-    pub(super) fn new(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, restic: Restic) -> Option<Self> {
+    pub(super) fn new(
+        node: &BackupAccess,
+        views: &Views,
+        schedule: &BackupSchedule,
+        restic: Restic,
+        follows_change: bool,
+    ) -> Option<Self> {
         let about = &node.cluster().about;
         let volume = match &schedule.spec.volume {
             Some(name) => *views.backed_up_volumes.get(name)?,
@@ -58,6 +63,7 @@ impl Run {
             failure: last.and_then(|last| last.failure.clone()),
             cleanup_failure: last.and_then(|last| last.cleanup_failure.clone()),
             mark: status.result_of(about.id).and_then(|own| own.mark.clone()),
+            state_digest: last.and_then(|last| last.state_digest),
             ..BackupResult::empty(schedule.id, about.id)
         };
 
@@ -66,7 +72,7 @@ impl Run {
             requests: schedule.requests,
             spec: schedule.spec.clone(),
             restic,
-            origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume },
+            origin: Origin { cluster: node.cluster_id(), node: about.name.to_string(), volume, follows_change },
             result,
             memory_of_state: Memory::of_state(&status, about.id),
         })
@@ -96,8 +102,9 @@ impl Run {
     async fn back_up(&mut self, ticket: Ticket) -> anyhow::Result<BackupSuccess> {
         // The volume can have become a share since it was scheduled. Its directory then has only outdated data.
         if let Some(name) = &self.spec.volume {
-            check_supported(&self.node.cluster().views(), name)?;
+            coverage::check_supported(&self.node.cluster().views(), name)?;
         }
+        self.note_state();
 
         // The last run may have failed because the repository is full, so this comes before anything is written.
         if self.result.failure.is_some()
@@ -112,8 +119,15 @@ impl Run {
             bail!("this copy is outdated, because node {} has taken over the volume", newer.origin.node);
         }
 
+        let mut unscheduled = Vec::new();
+        if self.spec.volume.is_none() {
+            unscheduled = coverage::extend(&self.node, &self.spec.target).await;
+            self.note_state();
+        }
+
         let (position, Captured { contents, paused_ms, source, .. }) = self.capture(&catalog, ticket).await?;
-        let Contents { archive, manifest, omissions } = contents;
+        let Contents { archive, manifest, mut omissions } = contents;
+        omissions.extend(unscheduled);
         let saved = self.restic.save(&self.origin, &position, archive).await;
         let saved = saved.inspect_err(|_| self.restic.discard_cache())?;
         let snapshot = short(&saved.id);
@@ -147,10 +161,18 @@ impl Run {
         Ok(BackupSuccess { snapshot, started_ms: self.result.started_ms, bytes: saved.bytes, paused_ms })
     }
 
+    /// Remembers which state this run tries to save. It comes before the capture, so that no change is missed.
+    fn note_state(&mut self) {
+        if self.spec.volume.is_none() {
+            let cluster = self.node.cluster();
+            self.result.state_digest = state::digest(cluster, &cluster.views()).or(self.result.state_digest);
+        }
+    }
+
     /// Captures the data, and stores the mark of its backup. The mark comes before the upload, because after a crash,
     /// a backup that the data does not remember would look like the backup of newer data.
     async fn capture(&mut self, catalog: &Catalog, ticket: Ticket) -> anyhow::Result<(Position, Captured)> {
-        let source = self.source()?;
+        let source = self.source().await?;
         let mut position = match &source {
             Some(source) => self.position(&source.memory(), catalog, lineage::random_name())?,
             None => {
@@ -162,7 +184,7 @@ impl Run {
         let captured = ticket.redeem(self.spec.clone(), source, position.mark.clone()).await;
         let paused_ms = captured.as_ref().map_or_else(Capture::paused_ms_before, |captured| captured.paused_ms);
         // A copy that has used up its pause would do so again.
-        let has_timed_out = captured.is_err() && self.spec.pause_ms.is_some_and(|limit_ms| paused_ms >= limit_ms);
+        let has_timed_out = captured.is_err() && u128::from(paused_ms) >= pause_max_of(&self.spec).as_millis();
         self.result.skips_retry = has_timed_out || paused_ms > HARMLESS_PAUSE_MS;
 
         let captured = captured?;
@@ -175,9 +197,9 @@ impl Run {
         Ok((position, captured))
     }
 
-    fn source(&self) -> anyhow::Result<Option<Source>> {
-        let name = self.spec.volume.as_ref();
-        name.map(|name| Source::find(&self.node, name, self.origin.volume, &self.spec.target)).transpose()
+    async fn source(&self) -> anyhow::Result<Option<Source>> {
+        let Some(name) = &self.spec.volume else { return Ok(None) };
+        Source::find(&self.node, name, self.origin.volume, &self.spec.target).await.map(Some)
     }
 
     /// Waits until the volume is not being restored. No restore begins until the result is dropped.
@@ -246,7 +268,7 @@ impl Run {
         // A failed run can have saved the cluster's state without an image. That must not displace complete backups.
         let mut ids = Vec::new();
         let mut last_mark = self.memory_of_state.own.clone();
-        if let Some(source) = self.source()? {
+        if let Some(source) = self.source().await? {
             let memory = source.memory();
             let branch = memory.next(&catalog, &self.origin, lineage::random_name()).mark.branch;
             ids = self.expired(&catalog, &branch, keep);
@@ -335,6 +357,7 @@ mod tests {
             keep,
             pause_ms: None,
             verify_ms: None,
+            coverage: Default::default(),
         };
         let mut views = shoal_engine::testing::views();
         views.backups.schedules =

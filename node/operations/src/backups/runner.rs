@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::backups::{BackupResult, BackupSchedule};
@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
 use super::capture::Ticket;
+use super::changes::{self, Changes};
 use super::groups::{Groups, run_together};
 use super::restic::Restic;
 use super::run::{self, Run};
@@ -28,6 +29,7 @@ const REQUESTS_APART_MAX: Duration = Duration::from_millis(250);
 /// The work of one schedule in the background.
 struct Job {
     target: ObjectName,
+    is_of_volume: bool,
     is_stalled: Arc<AtomicBool>,
     task: AbortOnDropHandle<()>,
 }
@@ -43,6 +45,7 @@ async fn run_schedules(node: &BackupAccess) {
     let own = node.cluster().about.id;
     let mut jobs = Jobs::new();
     let mut clock = CheckedClock::default();
+    let mut changes = Changes::default();
 
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -75,17 +78,50 @@ async fn run_schedules(node: &BackupAccess) {
             }
             let ticket = Ticket::new(node.clone());
             for schedule in batch {
-                jobs.extend(start(node, &views, schedule, work, ticket.clone()).map(|job| (schedule.id, job)));
+                jobs.extend(start(node, &views, schedule, work, false, ticket.clone()).map(|job| (schedule.id, job)));
             }
         }
+
+        changes.refresh(node.cluster(), &views);
+        save_changes(node, &views, &mut changes, &mut jobs);
+    }
+}
+
+/// Starts the backups of the cluster's state that a change has made necessary.
+fn save_changes(node: &BackupAccess, views: &Views, changes: &mut Changes, jobs: &mut Jobs) {
+    let now = Instant::now();
+    let mut due = Vec::new();
+    for schedule in changes::followers(views).filter(|schedule| may_start(node, jobs, schedule)) {
+        let status = views.backup_status(schedule, now_ms());
+        if status.runner() == Some(node.cluster().about.id)
+            && views.knowledge.doubt(Step::Backup).is_none()
+            && !status.is_running()
+            && status.last().is_some_and(|last| changes.is_due(last, now))
+        {
+            due.push(schedule);
+        }
+    }
+    if due.is_empty() {
+        return;
+    }
+
+    changes.record_start(now);
+    let ticket = Ticket::new(node.clone());
+    for schedule in due {
+        jobs.extend(start(node, views, schedule, Work::Backup, true, ticket.clone()).map(|job| (schedule.id, job)));
     }
 }
 
 /// A target gets one capture at a time, which limits the temporary copies. A stalled job holds up only itself.
+/// The cluster's state needs no copy, and must not wait for the upload of a large volume.
 fn may_start(node: &BackupAccess, jobs: &Jobs, schedule: &BackupSchedule) -> bool {
     let spec = &schedule.spec;
     let is_restored = spec.volume.as_ref().is_some_and(|name| node.volumes.volumes.backup_gates.is_closed(name));
-    let is_busy = jobs.values().any(|job| job.target == spec.target && !job.is_stalled.load(Ordering::Relaxed));
+    let is_busy = jobs.values().any(|job| {
+        job.target == spec.target
+            && job.is_of_volume == spec.volume.is_some()
+            && !job.is_stalled.load(Ordering::Relaxed)
+    });
     !is_restored && !is_busy && !jobs.contains_key(&schedule.id)
 }
 
@@ -95,13 +131,9 @@ fn may_start(node: &BackupAccess, jobs: &Jobs, schedule: &BackupSchedule) -> boo
 /// partners.
 fn sharers<'a>(views: &'a Views, due: &[(Work, &BackupSchedule)], first: &BackupSchedule) -> Vec<&'a BackupSchedule> {
     let partners = first.spec.volume.as_ref().map(|name| Groups::of(views).partners(name));
-    let holder = |schedule: &BackupSchedule| views.volumes.get(schedule.spec.volume.as_ref()?);
+    let holder = |schedule: &BackupSchedule| views.claims().node_of(schedule.spec.volume.as_ref()?);
     let can_share = |other: &BackupSchedule| match (&partners, &other.spec.volume) {
-        (Some(partners), Some(name)) => {
-            partners.contains(name)
-                && holder(other) == holder(first)
-                && other.spec.pause_ms.is_some() == first.spec.pause_ms.is_some()
-        }
+        (Some(partners), Some(name)) => partners.contains(name) && holder(other) == holder(first),
         (None, None) => true,
         (Some(_), None) | (None, Some(_)) => false,
     };
@@ -170,7 +202,14 @@ fn due<'a>(node: &BackupAccess, views: &'a Views, clock: &mut CheckedClock) -> V
 }
 
 /// Returns `None` until this node has received the credentials.
-fn start(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, work: Work, ticket: Ticket) -> Option<Job> {
+fn start(
+    node: &BackupAccess,
+    views: &Views,
+    schedule: &BackupSchedule,
+    work: Work,
+    follows_change: bool,
+    ticket: Ticket,
+) -> Option<Job> {
     let about = &node.cluster().about;
     let credentials = views.encrypted.open(&schedule.id, &about.id, &*about.vault)?;
     let restic: Restic = serde_json::from_slice(&credentials.0).ok()?;
@@ -178,10 +217,17 @@ fn start(node: &BackupAccess, views: &Views, schedule: &BackupSchedule, work: Wo
 
     let span = tracing::info_span!("backup", schedule = schedule.spec.name());
     let task = match work {
-        Work::Backup => tokio::spawn(Run::new(node, views, schedule, restic)?.run_and_record(ticket).instrument(span)),
+        Work::Backup => tokio::spawn(
+            Run::new(node, views, schedule, restic, follows_change)?.run_and_record(ticket).instrument(span),
+        ),
         Work::Verification => tokio::spawn(verify::scheduled(node.clone(), schedule.id, restic).instrument(span)),
     };
-    Some(Job { target: schedule.spec.target.clone(), is_stalled, task: AbortOnDropHandle::new(task) })
+    Some(Job {
+        target: schedule.spec.target.clone(),
+        is_of_volume: schedule.spec.volume.is_some(),
+        is_stalled,
+        task: AbortOnDropHandle::new(task),
+    })
 }
 
 #[cfg(test)]

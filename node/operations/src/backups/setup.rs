@@ -1,28 +1,28 @@
 //! Adds and changes targets and schedules.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, subject};
 use shoal_api::snapshot::PAUSE_MAX;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec};
+use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec, FORMAT_WITH_COVERAGE, VolumeCoverage};
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
-use shoal_cluster::{Command, NodeId, ObjectId, Views};
+use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::driver::commands::Applied;
 use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
-use shoal_engine::volumes::users;
 
 use super::destination::{OWN_MOUNT, copy_on};
 use super::groups::Groups;
 use super::restic::{INSTALL, Restic};
 use super::stored::{QUOTED_PASSWORD, VERBATIM_VALUES};
 use super::target::{Connection, Prepared, Target};
-use super::{BackupAccess, slots, summary};
+use super::turn::Turn;
+use super::{BackupAccess, changes, coverage, slots, summary};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::node_name;
-use crate::volumes::{anonymous, homes, inventories};
+use crate::volumes::{anonymous, inventories};
 
 const KEEP_PASSWORD: &str = "keep the password outside the cluster, or you cannot restore";
 /// The shortest time between two verifications.
@@ -38,6 +38,7 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
     let given = Target::parse(request)?;
     let mut target = given.clone();
     let name = target.name.clone();
+    let turn = Turn::take(cluster).await?;
     ensure!(
         force || cluster.views().backups.targets.get(name.as_str()).is_none(),
         "backup target {name} already exists: use --force to replace its location and credentials"
@@ -45,10 +46,13 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
 
     Restic::check_version().await?;
     let mut warnings = Vec::new();
+    for variable in target.ignored_variables() {
+        warnings.push(format!("the variable {variable:?} is ignored, because it could hide or redirect backups"));
+    }
     let connection = target.connect(verbatim_env).await?;
     let is_empty = !matches!(connection, Connection::Opened);
     if is_empty {
-        warnings.push(accept_empty(cluster, &mut target, connection).await?);
+        warnings.push(accept_empty(cluster, &mut target, connection, &turn).await?);
     }
     if target.has_quoted_password() {
         warnings.push(QUOTED_PASSWORD.to_owned());
@@ -65,7 +69,7 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
     let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
     for BackupSchedule { id, spec, .. } in schedules {
         if spec.target == name {
-            let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref()).await?;
+            let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref(), &turn).await?;
             // New credentials need no backup, but new storage does.
             if is_new || is_empty {
                 requested.push((id, spec.name()));
@@ -86,7 +90,12 @@ pub async fn add_target(node: &BackupAccess, request: AddTarget) -> anyhow::Resu
 /// The location may be mistyped, so the first schedule creates the repository. It is created now only if a schedule
 /// needs it, if the operator has prepared an empty directory for it, or if nothing else can show that the credentials
 /// work and this is not the empty cluster of a recovery.
-async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: Connection) -> anyhow::Result<String> {
+async fn accept_empty(
+    cluster: &ClusterAccess,
+    target: &mut Target,
+    connection: Connection,
+    turn: &Turn,
+) -> anyhow::Result<String> {
     let views = cluster.views();
     let location = target.location();
     if views.backups.targets.get(target.name.as_str()).is_some_and(|known| known.location == location) {
@@ -103,7 +112,7 @@ async fn accept_empty(cluster: &ClusterAccess, target: &mut Target, connection: 
     let is_doubtful = matches!(connection, Connection::Unknown(_));
     let is_prepared = target.is_path() && is_empty_directory(location.trim_start_matches("local:")).await;
     if has_schedules || is_prepared || (is_doubtful && is_in_use) {
-        target.create().await?;
+        target.create(turn).await?;
         return Ok(format!("created a new repository: {KEEP_PASSWORD}"));
     }
 
@@ -124,7 +133,7 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let cluster = node.cluster();
     check_ready(cluster)?;
 
-    let AddSchedule { selection, cron, timezone, keep, pause_ms, verify_ms } = request;
+    let AddSchedule { selection, cron, timezone, keep, pause_ms, verify_ms, exclude } = request;
     ensure!(
         verify_ms.is_none_or(|ms| ms == 0 || ms >= VERIFY_MS_MIN),
         "the time between verifications must be 0, or at least 1 s"
@@ -139,12 +148,26 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     let views = cluster.views();
     let volume = volume_of(&selection)?;
     let holder = volume.as_ref().map(|name| holder_of(&views, name)).transpose()?;
-    let mut target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
+    let target = Target::select(cluster, &views, selection.target.as_deref(), volume.as_ref())?;
+    ensure!(volume.is_none() || exclude.is_empty(), "only the schedule of the cluster can exclude volumes");
+    let mut coverage = VolumeCoverage::default();
+    for name in &exclude {
+        let name = VolumeName::new(name)?;
+        ensure!(
+            views.volumes.contains_key(&name),
+            "the cluster has no volume {name}: check the name with `shoal volume ls`"
+        );
+        coverage.excluded.insert(name);
+    }
+
     let mut warnings = check_installed(node, holder).await?;
     warnings.extend(shoal_api::cron::surprise(&cron, timezone.as_deref(), now_ms()));
 
     if target.has_quoted_password() {
         warnings.push(QUOTED_PASSWORD.to_owned());
+    }
+    if volume.is_none() && views.upgrade.in_force < FORMAT_WITH_COVERAGE {
+        warnings.push("the schedule covers no volume until all nodes are upgraded: see `shoal upgrade`".to_owned());
     }
 
     // The next step creates the repository.
@@ -152,27 +175,39 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
         return Ok(Changed { schedules: Vec::new(), warnings, stored: Stored { warnings: None, stored_on: 0 } });
     }
 
-    let mut spec = BackupSpec { target: target.name.clone(), volume, cron, timezone, keep, pause_ms, verify_ms };
+    let mut spec = BackupSpec { target: target.name, volume, cron, timezone, keep, pause_ms, verify_ms, coverage };
     let name = spec.name();
-    slots::wait_for_turn(node, &name).await;
-    let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref()).await?;
+    let turn = Turn::take(cluster).await?;
+    let mut target = Target::select(cluster, &cluster.views(), Some(spec.target.as_str()), None)?;
+    let Prepared { credentials, is_new } = target.prepare(cluster, spec.volume.as_ref(), &turn).await?;
 
     let views = cluster.views();
     let current = views.backups.schedules.get(&name);
-    spec.verify_ms = verify_ms.or(current.and_then(|current| current.spec.verify_ms));
+    if let Some(BackupSchedule { spec: current, .. }) = current {
+        spec.verify_ms = verify_ms.or(current.verify_ms);
+        spec.coverage.excluded.extend(current.coverage.excluded.iter().cloned());
+    }
     if let (Some(volume), Some(holder)) = (&spec.volume, holder) {
         warnings.extend(warn_about_volume(node, &spec, volume, holder).await);
     }
 
-    let adds_volume = spec.volume.is_some() && current.is_none();
+    let is_of_volume = spec.volume.is_some();
     let mut applied = cluster.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await?;
     if let Some(current) = current
         && (is_new || views.backup_status(current, now_ms()).last_success().is_none())
     {
         applied = cluster.apply(Command::Backup(BackupCommand::Run(current.id))).await?;
     }
-    if adds_volume {
-        warnings.extend(request_state_backups(cluster).await);
+    drop(turn);
+
+    if !is_of_volume {
+        coverage::update(cluster, &target.name).await?;
+    } else if current.is_none() {
+        if changes::are_left_out(&views) {
+            warnings.push(
+                "a restore of the cluster can miss this volume until you run `shoal backup run --cluster`".into(),
+            );
+        }
         // A slot that is added right after this command must count as new.
         if let Err(error) = slots::extend(node).await {
             warnings.push(format!("cannot schedule the backups of a new slot: {error:#}"));
@@ -196,42 +231,50 @@ async fn warn_about_volume(node: &BackupAccess, spec: &BackupSpec, name: &Volume
         if groups.schedules_of(&other).next().is_some() {
             warnings.push(format!(
                 "one task mounts the volumes {name} and {other}: their backups show the same instant only while their \
-                 schedules have the same target, times and --pause"
+                 schedules have the same target and times"
             ));
         }
     }
     warnings
 }
 
-/// Requests backups of the cluster's state, because a restore finds only the volumes that it lists. Returns a warning
-/// if a schedule was not started. A schedule without times runs only when the operator asks for it.
-pub(super) async fn request_state_backups(cluster: &ClusterAccess) -> Option<String> {
-    let schedules: Vec<BackupSchedule> = cluster.views().backups.schedules.iter().cloned().collect();
-    let mut is_outdated = false;
-    for BackupSchedule { id, spec, .. } in schedules {
-        if spec.volume.is_none() {
-            let ticks = Schedule::parse(&spec.cron, spec.timezone.as_deref());
-            let has_times = ticks.is_ok_and(|ticks| ticks.next_after(now_ms()).is_some());
-            is_outdated |= !has_times || cluster.apply(Command::Backup(BackupCommand::Run(id))).await.is_err();
+/// Removes the selected schedules. The schedules that follow the cluster end with it, and a volume does not get its
+/// schedule again.
+pub async fn remove_schedules(cluster: &ClusterAccess, selection: &Selection) -> anyhow::Result<Changed> {
+    let views = cluster.views();
+    let volume = volume_of(selection)?;
+    let is_in_target = |spec: &BackupSpec| selection.target.as_deref().is_none_or(|name| name == spec.target.as_str());
+
+    // The exclusion comes first, so that no backup of the cluster adds the schedule in between.
+    let mut commands = Vec::new();
+    if let Some(name) = volume.as_ref().filter(|name| coverage::is_eligible(&views, name)) {
+        let covering = coverage::schedules_of_cluster(&views).filter(|schedule| is_in_target(&schedule.spec));
+        commands.extend(covering.map(|schedule| BackupCommand::Exclude(schedule.id, name.clone())));
+    }
+    for BackupSchedule { id, spec, .. } in views.backups.schedules.iter() {
+        if selects(selection, spec) || (volume.is_none() && spec.coverage.follows_cluster && is_in_target(spec)) {
+            commands.push(BackupCommand::RemoveSchedule(*id));
         }
     }
-    is_outdated
-        .then(|| "a restore of the cluster can miss this volume until you run `shoal backup run --cluster`".into())
+    apply_all(cluster, selection, commands).await
 }
 
-/// Applies a command to each selected schedule.
-pub async fn apply_to_schedules(
-    cluster: &ClusterAccess,
-    selection: &Selection,
-    command: fn(ObjectId) -> BackupCommand,
-) -> anyhow::Result<Changed> {
+/// Requests a backup from each selected schedule.
+pub async fn request_runs(cluster: &ClusterAccess, selection: &Selection) -> anyhow::Result<Changed> {
     let views = cluster.views();
     let selected = views.backups.schedules.iter().filter(|schedule| selects(selection, &schedule.spec));
-    let ids: Vec<ObjectId> = selected.map(|schedule| schedule.id).collect();
+    let commands = selected.map(|schedule| BackupCommand::Run(schedule.id)).collect();
+    apply_all(cluster, selection, commands).await
+}
 
+async fn apply_all(
+    cluster: &ClusterAccess,
+    selection: &Selection,
+    commands: Vec<BackupCommand>,
+) -> anyhow::Result<Changed> {
     let mut applied = None;
-    for id in ids {
-        applied = Some(cluster.apply(Command::Backup(command(id))).await?);
+    for command in commands {
+        applied = Some(cluster.apply(Command::Backup(command)).await?);
     }
     let subject = subject(selection.volume.as_deref());
     let applied = applied.with_context(|| format!("{subject} has no such schedule: run `shoal backup ls`"))?;
@@ -249,23 +292,8 @@ pub(super) fn volume_of(selection: &Selection) -> anyhow::Result<Option<VolumeNa
     Ok(selection.volume.as_deref().map(VolumeName::new).transpose()?)
 }
 
-/// Rejects the volumes whose data is not one directory on one node.
-pub(super) fn check_supported(views: &Views, name: &VolumeName) -> anyhow::Result<()> {
-    homes::reject(views, name)?;
-    ensure!(
-        !users::is_share(views, name) && !views.plugin_volumes.contains_key(name),
-        "volume {name} is a share or belongs to a plugin: use the snapshots of its storage system"
-    );
-    if let Some(service) = users::global_service(views, name)
-        && !views.volumes.contains_key(name)
-    {
-        bail!("each node has its own volume {name} for global service {}: use `shoal node backup`", service.spec.name);
-    }
-    Ok(())
-}
-
 fn holder_of(views: &Views, name: &VolumeName) -> anyhow::Result<NodeId> {
-    check_supported(views, name)?;
+    coverage::check_supported(views, name)?;
     if let Some((service, _)) = anonymous::user(views, name) {
         ensure!(
             views.volumes.contains_key(name),
@@ -274,7 +302,7 @@ fn holder_of(views: &Views, name: &VolumeName) -> anyhow::Result<NodeId> {
             service.spec.name
         );
     }
-    views.volumes.get(name).copied().with_context(|| {
+    views.claims().node_of(name).with_context(|| {
         format!(
             "the cluster has no volume {name}: check the name with `shoal volume ls`, or add a local volume to the \
              cluster with `shoal volume place {name} NODE`"
@@ -289,7 +317,7 @@ async fn check_installed(node: &BackupAccess, holder: Option<NodeId>) -> anyhow:
 
     let mut lacking = Vec::new();
     for (id, inventory) in inventories {
-        if inventory.is_ok_and(|inventory| !inventory.has_restic) && (holder.is_some() || views.is_manager(&id)) {
+        if inventory.is_ok_and(|inventory| !inventory.has_restic) {
             let name = node_name(&views, &id);
             ensure!(holder != Some(id), "restic is not installed on node {name}, which has the volume: {INSTALL}");
             lacking.push(name);

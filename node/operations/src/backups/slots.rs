@@ -12,8 +12,8 @@ use shoal_cluster::knowledge::Step;
 use shoal_cluster::{Command, NodeId, ObjectId, Views};
 
 use super::BackupAccess;
-use super::setup::request_state_backups;
 use super::target::Target;
+use super::turn::Turn;
 use crate::volumes::inventories::is_up;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -55,28 +55,15 @@ fn earlier_managers(views: &Views, own: NodeId) -> u32 {
     members.filter(|id| *id < own && views.is_manager(id) && is_up(views, id)).count() as u32
 }
 
-/// Waits while another manager has its turn to add this schedule, because only one may create its repository.
-pub(super) async fn wait_for_turn(node: &BackupAccess, schedule: &str) {
-    let since = Instant::now();
-    loop {
-        let views = node.cluster().views();
-        let is_pending = extensions(&views).iter().flat_map(|one| &one.added).any(|spec| spec.name() == schedule);
-        if !is_pending || since.elapsed() >= TURN * earlier_managers(&views, node.cluster().about.id) {
-            return;
-        }
-        tokio::time::sleep(INTERVAL).await;
-    }
-}
-
 /// Applies all changes that are due.
 pub(super) async fn extend(node: &BackupAccess) -> anyhow::Result<()> {
     let cluster = node.cluster();
     let views = cluster.views();
     for Extension { added, known_slots, outdated } in extensions(&views) {
-        let adds_volume = !added.is_empty();
         for spec in added {
+            let turn = Turn::take(cluster).await?;
             let mut target = Target::select(cluster, &views, Some(spec.target.as_str()), None)?;
-            let credentials = target.prepare(cluster, spec.volume.as_ref()).await?.credentials;
+            let credentials = target.prepare(cluster, spec.volume.as_ref(), &turn).await?.credentials;
             // An operator may have added the schedule meanwhile, with other options.
             if cluster.views().backups.schedules.get(&spec.name()).is_some() {
                 continue;
@@ -86,9 +73,6 @@ pub(super) async fn extend(node: &BackupAccess) -> anyhow::Result<()> {
         }
         for id in outdated {
             cluster.apply(Command::Backup(BackupCommand::KnowSlots(id, known_slots))).await?;
-        }
-        if adds_volume {
-            request_state_backups(cluster).await;
         }
     }
     Ok(())
@@ -164,6 +148,7 @@ mod tests {
             keep: Retention::default(),
             pause_ms: None,
             verify_ms: None,
+            coverage: Default::default(),
         };
         let schedule = BackupSchedule { id: ObjectId([1; 16]), spec, since_ms: 0, requests: 1, known_slots };
 

@@ -4,6 +4,7 @@
 //! therefore restore it with ordinary commands.
 
 mod encoding;
+mod homes;
 mod nodes;
 mod plan;
 pub(super) mod recovery;
@@ -22,10 +23,11 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::{ServiceId, Views};
+use shoal_cluster::{ServiceId, Views, hash};
 use shoal_engine::volumes::Marks;
 
 use self::encoding::{Encoded, Secret};
+use self::homes::SavedHome;
 use self::nodes::SavedNode;
 use self::settings::Settings;
 use super::BackupAccess;
@@ -47,6 +49,7 @@ struct State {
     /// Starts with the oldest service, which holds a port or a route if several services claim it.
     services: Vec<SavedService>,
     volumes: BTreeMap<VolumeName, SavedVolume>,
+    homes: Vec<SavedHome>,
     images: Vec<SavedImage>,
     /// Describes the images that could not be included.
     omissions: Vec<String>,
@@ -106,22 +109,62 @@ pub(super) async fn capture(node: &BackupAccess, views: &Views, marks: Marks) ->
     Ok(Contents { archive: collected.archive, manifest, omissions: state.omissions })
 }
 
+/// Returns a value that changes with the objects and settings in a backup, but not with what nodes do by themselves.
+///
+/// Workers can read it. It depends on the passwords of the targets, so they cannot use it to guess a secret value.
+pub(super) fn digest(cluster: &ClusterAccess, views: &Views) -> Option<[u8; 16]> {
+    let encoded = tokio::task::block_in_place(|| {
+        let mut state = State::outline(cluster, views)?;
+        for service in &mut state.services {
+            service.spec.0.task.force_update = 0;
+            service.has_completed = false;
+        }
+        for Encoded(schedule) in &mut state.schedules {
+            schedule.requests = 0;
+            schedule.known_slots = 0;
+        }
+        // A new volume gets its schedule once it has a directory.
+        anyhow::Ok(serde_json::to_vec(&(state, &*views.created_volumes))?)
+    });
+
+    let encoded = encoded.inspect_err(|error| tracing::debug!(%error, "cannot read the cluster state")).ok()?;
+    Some(hash::id128("backup-state", &[&encoded]))
+}
+
 impl State {
     fn of(cluster: &ClusterAccess, views: &Views) -> anyhow::Result<Self> {
+        let mut state = Self::outline(cluster, views)?;
+        state.settings.add_certificates(cluster, views);
+
+        for SavedData { kind, object: Encoded(data), versions } in &mut state.data {
+            let plain = views.encrypted.open(&data.id, &cluster.about.id, &*cluster.about.vault);
+            versions.push(Secret(plain.with_context(|| format!("cannot decrypt {} {}", kind.word(), data.name))?));
+        }
+        for service in &mut state.services {
+            service.versions = add_versions(&mut state.data, cluster, views, &service.spec.0)?;
+        }
+        for (name, volume) in &mut state.volumes {
+            volume.has_backup = last_of_volume(views, name, now_ms()).is_some();
+        }
+        Ok(state)
+    }
+
+    /// Returns the state without the contents of secrets, configs and certificates, which can be large.
+    fn outline(cluster: &ClusterAccess, views: &Views) -> anyhow::Result<Self> {
         anyhow::ensure!(views.upgrade.frozen.is_empty(), "a newer release has written a service: upgrade this node");
         let mut state = Self {
             nodes: views.listed().map(|member| SavedNode::of(views, member)).collect(),
             networks: views.networks.values().cloned().map(Encoded).collect(),
+            homes: SavedHome::all(views),
             settings: Settings::of(cluster, views)?,
+            targets: Target::all(cluster, views)?,
             schedules: views.backups.schedules.iter().cloned().map(Encoded).collect(),
             ..Self::default()
         };
 
         for kind in [DataKind::Secret, DataKind::Config] {
             for data in views.data(kind).values() {
-                let plain = views.encrypted.open(&data.id, &cluster.about.id, &*cluster.about.vault);
-                let plain = plain.with_context(|| format!("cannot decrypt {} {}", kind.word(), data.name))?;
-                state.data.push(SavedData { kind, object: Encoded(data.clone()), versions: vec![Secret(plain)] });
+                state.data.push(SavedData { kind, object: Encoded(data.clone()), versions: Vec::new() });
             }
         }
 
@@ -132,14 +175,21 @@ impl State {
             claimed.entry(service.id).or_default().push(name.clone());
         }
         for service in services {
-            state.add_service(cluster, views, service, claimed.remove(&service.id).unwrap_or_default())?;
+            let spec = views.saved_spec(service);
+            // No other cluster has the key, so the backup must have the values themselves.
+            anyhow::ensure!(!spec.task.has_ciphertext(), "cannot decrypt the environment of service {}", spec.name);
+
+            state.services.push(SavedService {
+                has_completed: has_completed(views, service, &spec),
+                spec: Encoded(spec),
+                versions: Vec::new(),
+                anonymous_volumes: claimed.remove(&service.id).unwrap_or_default(),
+            });
         }
 
         for (name, holder) in &views.volumes {
-            let has_backup = last_of_volume(views, name, now_ms()).is_some();
-            state.volumes.insert(name.clone(), SavedVolume { node: node_name(views, holder), has_backup });
+            state.volumes.insert(name.clone(), SavedVolume { node: node_name(views, holder), has_backup: false });
         }
-        state.targets = Target::all(cluster, views)?;
         Ok(state)
     }
 
@@ -156,43 +206,36 @@ impl State {
     fn target(&self, name: &ObjectName) -> Option<&Target> {
         self.targets.iter().find(|target| target.name == *name)
     }
+}
 
-    fn add_service(
-        &mut self,
-        cluster: &ClusterAccess,
-        views: &Views,
-        service: &Service,
-        anonymous_volumes: Vec<VolumeName>,
-    ) -> anyhow::Result<()> {
-        let spec = views.saved_spec(service);
-        // No other cluster has the key, so the backup must have the values themselves.
-        anyhow::ensure!(!spec.task.has_ciphertext(), "cannot decrypt the environment of service {}", spec.name);
+/// Adds the versions of secrets and configs that a service mounts, and returns their positions.
+fn add_versions(
+    all: &mut [SavedData],
+    cluster: &ClusterAccess,
+    views: &Views,
+    spec: &ServiceSpec,
+) -> anyhow::Result<Vec<usize>> {
+    let mut versions = Vec::new();
+    for file in &spec.task.container.files {
+        let data = all.iter_mut().find(|data| data.kind == file.kind && data.object.0.name == file.name);
+        // Contents that were removed must not fail the backup of everything else. `status` reports the service.
+        let mounted = views.encrypted.mounted(&spec.task, &file.id);
+        let is_removed = data.as_ref().is_some_and(|data| data.object.0.id != file.id)
+            && !views.encrypted.has_mounted(&spec.task, &file.id);
+        let (Some(data), Some(mounted), false) = (data, mounted, is_removed) else {
+            versions.push(0);
+            continue;
+        };
 
-        let mut versions = Vec::new();
-        for file in &spec.task.container.files {
-            let data = self.data.iter_mut().find(|data| data.kind == file.kind && data.object.0.name == file.name);
-            // Contents that were removed must not fail the backup of everything else. `status` reports the service.
-            let mounted = views.encrypted.mounted(&spec.task, &file.id);
-            let is_removed = data.as_ref().is_some_and(|data| data.object.0.id != file.id)
-                && !views.encrypted.has_mounted(&spec.task, &file.id);
-            let (Some(data), Some(mounted), false) = (data, mounted, is_removed) else {
-                versions.push(0);
-                continue;
-            };
-
-            let plain = views.encrypted.open_version(&mounted, &cluster.about.id, &*cluster.about.vault);
-            let plain = plain.with_context(|| format!("cannot decrypt {} of service {}", file.name, spec.name))?;
-            let known = data.versions.iter().position(|version| version.0 == plain);
-            versions.push(known.unwrap_or(data.versions.len()));
-            if known.is_none() {
-                data.versions.push(Secret(plain));
-            }
+        let plain = views.encrypted.open_version(&mounted, &cluster.about.id, &*cluster.about.vault);
+        let plain = plain.with_context(|| format!("cannot decrypt {} of service {}", file.name, spec.name))?;
+        let known = data.versions.iter().position(|version| version.0 == plain);
+        versions.push(known.unwrap_or(data.versions.len()));
+        if known.is_none() {
+            data.versions.push(Secret(plain));
         }
-
-        let has_completed = has_completed(views, service, &spec);
-        self.services.push(SavedService { spec: Encoded(spec), versions, has_completed, anonymous_volumes });
-        Ok(())
     }
+    Ok(versions)
 }
 
 /// Returns `true` for a one-time task that has completed. `saved` is the spec that a restore would create.

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use shoal_api::backups::{BackupList, BackupState, ShownSchedule, ShownTarget};
@@ -11,14 +12,17 @@ use shoal_api::units::duration;
 use shoal_cluster::Views;
 use shoal_cluster::clock::is_in_future;
 use shoal_cluster::intent::model::backups::{BackupFailure, BackupSchedule};
-use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::deployment::STACK_LABEL;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::intent::model::service::mounts::MountClass;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::plan::backups::Status;
 
-use super::ERROR_BYTES_MAX;
 use super::groups::Groups;
+use super::{ERROR_BYTES_MAX, coverage};
 use crate::describe::names::node_name;
 use crate::volumes::inventories::is_up;
+use crate::volumes::{anonymous, homes};
 
 const NO_CURRENT_MANAGER: &str = "no manager reaches a majority of the nodes or all other managers, so the cluster \
                                   state may be outdated (if the missing nodes are off, run `shoal failover now`)";
@@ -62,6 +66,7 @@ pub fn show(views: &Views, schedule: &BackupSchedule, now_ms: u64) -> ShownSched
         keep: spec.keep,
         pause_ms: spec.pause_ms,
         verify_ms: spec.verify_ms,
+        follows_cluster: spec.coverage.follows_cluster,
         node: status.runner().map(|node| node_name(views, &node)),
         state: state(&status),
         last_success: status.last_success().cloned(),
@@ -86,7 +91,69 @@ pub fn list(views: &Views, now_ms: u64) -> BackupList {
             .collect(),
         schedules: views.backups.schedules.iter().map(|schedule| show(views, schedule, now_ms)).collect(),
         unscheduled: unscheduled.map(VolumeName::to_string).collect(),
+        unscheduled_homes: unscheduled_homes(views),
+        unsupported: unsupported(views),
+        stacks: volumes_of_stacks(views),
     }
+}
+
+fn unscheduled_homes(views: &Views) -> Vec<String> {
+    let (scheduled, others): (Vec<_>, Vec<_>) =
+        views.homes.iter().partition(|(name, _)| schedules_of(views, name).next().is_some());
+
+    let mut names = Vec::new();
+    for (name, (node, home)) in others {
+        let is_included = scheduled
+            .iter()
+            .any(|(_, (at, other))| at == node && std::path::Path::new(&home.path).starts_with(&other.path));
+        if home.is_one_directory() && !is_included && homes::user(views, name).is_some() {
+            names.push(name.to_string());
+        }
+    }
+    names
+}
+
+/// Names the data that services write, and that no schedule can save.
+fn unsupported(views: &Views) -> Vec<String> {
+    let mut names = BTreeSet::new();
+    for Service { spec, .. } in views.services.iter() {
+        for (mount, class) in spec.task.container.classified() {
+            match class {
+                MountClass::Share(name) => names.insert(name.to_string()),
+                MountClass::Volume(name) if mount.keeps_writes() && coverage::check_supported(views, name).is_err() => {
+                    names.insert(name.to_string())
+                }
+                MountClass::HostPath(path) if !has_one_directory(views, spec, class) => names.insert(path.to_owned()),
+                _ => false,
+            };
+        }
+    }
+    names.into_iter().collect()
+}
+
+fn has_one_directory(views: &Views, spec: &ServiceSpec, class: MountClass<'_>) -> bool {
+    views.claims().home(spec, 1, class).is_some_and(|(_, _, home)| home.is_one_directory())
+}
+
+fn volumes_of_stacks(views: &Views) -> BTreeMap<String, Vec<String>> {
+    let mut mounted: Vec<(VolumeName, &Service)> =
+        anonymous::claimed(views).map(|(name, service)| (name.clone(), service)).collect();
+    for service in views.services.iter() {
+        let slots = 1..=service.spec.replicas.max(1);
+        mounted.extend(
+            slots.flat_map(|slot| service.spec.task.container.volumes_of_slot(slot)).map(|name| (name, service)),
+        );
+    }
+
+    let mut stacks: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (name, service) in mounted {
+        let Some(stack) = service.spec.labels.get(STACK_LABEL) else { continue };
+        let names = stacks.entry(stack.clone()).or_default();
+        if !names.contains(&name.to_string()) && coverage::is_eligible(views, &name) {
+            names.push(name.to_string());
+        }
+    }
+    stacks
 }
 
 /// Returns the start time of the last complete backup of a volume, and its schedule.
@@ -100,7 +167,7 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
         .max_by_key(|(started_ms, _)| *started_ms)
 }
 
-/// Returns the named and anonymous volumes of a slot whose node is not up. Homes have no backups, and are left out.
+/// Returns the named and anonymous volumes of a slot whose node is not up.
 pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeName> {
     let task = &service.spec.task;
     let mut claims = views.claims().of_slot(service, task, slot);

@@ -15,11 +15,11 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, Views, hash};
-use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::restic::{Failure, Restic, password_in};
-use super::stored;
+use super::turn::Turn;
+use super::{stored, variables};
 use crate::cluster::ClusterAccess;
 
 /// The variables that would override the location or the password.
@@ -29,9 +29,6 @@ pub(super) const NO_TARGET: &str = "there is no backup target: add one with `sho
 
 /// The time limit for opening a repository that may not be there.
 const PROBE_MAX: Duration = Duration::from_secs(30);
-
-/// Two calls of `restic init` at the same time both succeed, and leave a key that does not open the repository.
-static CREATION: Mutex<()> = Mutex::const_new(());
 
 /// A decrypted target. It is stored as JSON.
 #[derive(Clone, Serialize, Deserialize)]
@@ -139,8 +136,7 @@ impl Target {
     }
 
     /// Opens or creates the repository of the cluster's state.
-    pub(super) async fn create(&mut self) -> anyhow::Result<()> {
-        let _turn = CREATION.lock().await;
+    pub(super) async fn create(&mut self, _: &Turn) -> anyhow::Result<()> {
         let repository = self.repository(None);
         self.salt = match open(&repository).await {
             Ok(config) => config.id,
@@ -159,6 +155,11 @@ impl Target {
     /// Returns `true` if the target has these credentials.
     pub(super) fn has_credentials_of(&self, other: &Self) -> bool {
         self.root.password == other.root.password && self.root.env == other.root.env
+    }
+
+    /// Returns the names of the variables that restic does not get.
+    pub(super) fn ignored_variables(&self) -> impl Iterator<Item = &String> {
+        self.root.env.keys().filter(|name| !variables::is_passed(name))
     }
 
     pub(super) fn has_quoted_password(&self) -> bool {
@@ -251,9 +252,10 @@ impl Target {
         &mut self,
         cluster: &ClusterAccess,
         volume: Option<&VolumeName>,
+        turn: &Turn,
     ) -> anyhow::Result<Prepared> {
         if !self.is_created() {
-            self.create().await?;
+            self.create(turn).await?;
             cluster.apply(self.write()?).await?;
         }
 
@@ -262,7 +264,6 @@ impl Target {
             return Ok(Prepared { credentials: Plain(serde_json::to_vec(&shared)?), is_new: false });
         };
 
-        let _turn = CREATION.lock().await;
         let not_opened = open(&shared).await.err();
         if let Some(error) = &not_opened {
             // An empty mount point must not get a repository.

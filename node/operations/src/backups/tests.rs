@@ -24,7 +24,12 @@ struct Repository {
 }
 
 fn origin(cluster: &str, moves: u64) -> Origin {
-    Origin { cluster: cluster.to_owned(), node: "a".to_owned(), volume: Identity { since_ms: 5, moves } }
+    Origin {
+        cluster: cluster.to_owned(),
+        node: "a".to_owned(),
+        volume: Identity { since_ms: 5, moves },
+        follows_change: false,
+    }
 }
 
 fn id(name: &str) -> String {
@@ -65,10 +70,13 @@ impl Repository {
 
     /// Makes a backup that keeps only the last one, and returns what the data remembers afterwards.
     fn back_up(&mut self, name: &str, memory: &Memory) -> Memory {
-        let origin = origin("own", 0);
-        let mut position = memory.next(&self.catalog(), &origin, random_name());
+        self.back_up_as(name, memory, &origin("own", 0))
+    }
+
+    fn back_up_as(&mut self, name: &str, memory: &Memory, origin: &Origin) -> Memory {
+        let mut position = memory.next(&self.catalog(), origin, random_name());
         position.mark.token = format!("capture-{name}");
-        self.store_backup(name, "own", &Backup::archive_tags(&origin, &position));
+        self.store_backup(name, "own", &Backup::archive_tags(origin, &position));
 
         let catalog = self.catalog();
         if catalog.check_complete().is_ok() {
@@ -112,6 +120,16 @@ fn archive_without_a_manifest_is_no_backup() {
 
     repository.assert_has("b", Some("b"));
     assert_eq!(repository.catalog().unpaired().count(), 3);
+}
+
+#[test]
+fn changes_displace_no_other_backup() {
+    let mut repository = Repository::default();
+    let mut memory = repository.back_up("night", &Memory::default());
+    for name in ["a", "b", "c"] {
+        memory = repository.back_up_as(name, &memory, &Origin { follows_change: true, ..origin("own", 0) });
+    }
+    repository.assert_has("c night", Some("c"));
 }
 
 #[test]

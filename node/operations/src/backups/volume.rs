@@ -1,4 +1,4 @@
-//! The volume of this node that a backup reads, and the marks that it stores.
+//! The volume or the host directory of this node that a backup reads, and the marks that it stores.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,10 @@ use shoal_cluster::intent::model::backups::BackupMark;
 use shoal_cluster::intent::model::object::ObjectName;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::volume::Identity;
-use shoal_engine::volumes::{Marks, Volume, first_marks};
+use shoal_cluster::reports::host_paths::PathState;
+use shoal_engine::volumes::host_directory::HostDirectory;
+use shoal_engine::volumes::{Marks, first_marks};
+use shoal_sys::host_path;
 
 use super::BackupAccess;
 use super::lineage::Memory;
@@ -28,7 +31,11 @@ pub(super) struct Manifest {
 #[derive(Clone)]
 pub(super) struct Source {
     node: BackupAccess,
-    volume: Volume,
+    name: VolumeName,
+    /// `None` for a volume.
+    pub(super) directory: Option<HostDirectory>,
+    labels: BTreeMap<String, String>,
+    marks: Option<Marks>,
     identity: Identity,
     target: String,
     /// The mark for the target that the volume has unless its contents were replaced.
@@ -36,37 +43,52 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn find(
+    pub(super) async fn find(
         node: &BackupAccess,
         name: &VolumeName,
         identity: Identity,
         target: &ObjectName,
     ) -> anyhow::Result<Self> {
-        let volume = node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
-        let expected = volume.about.backups.as_ref().and_then(|marks| marks.get(target.as_str())).cloned();
-        Ok(Self { node: node.clone(), volume, identity, target: target.to_string(), expected })
+        let directory = host_directory(node, name).await?;
+        let (labels, marks) = match &directory {
+            Some(directory) => {
+                (BTreeMap::new(), directory.marks().context("cannot read the attributes of the directory")?)
+            }
+            None => {
+                let volume =
+                    node.volumes.volumes.find(name).context("the volume's directory is missing on its node")?;
+                (volume.about.labels, volume.about.backups)
+            }
+        };
+
+        let expected = marks.as_ref().and_then(|marks| marks.get(target.as_str())).cloned();
+        let target = target.to_string();
+        Ok(Self { node: node.clone(), name: name.clone(), directory, labels, marks, identity, target, expected })
     }
 
     pub(super) fn name(&self) -> &VolumeName {
-        &self.volume.name
+        &self.name
     }
 
     pub(super) fn memory(&self) -> Memory {
-        let marks = self.volume.about.backups.clone().unwrap_or_else(|| first_marks(self.identity.moves));
+        let marks = self.marks.clone().unwrap_or_else(|| first_marks(self.identity.moves));
         Memory::of_marks(marks, &self.target)
     }
 
     pub(super) fn manifest(&self, marks: Marks) -> Manifest {
-        Manifest { labels: self.volume.about.labels.clone(), marks }
+        Manifest { labels: self.labels.clone(), marks }
     }
 
     /// Fails if the volume was restored, imported or placed elsewhere since it was captured. The captured data would
     /// then become the newest backup, although the operator has just replaced it.
     pub(super) fn check_current(&self) -> anyhow::Result<()> {
-        let name = &self.volume.name;
-        let marks = self.node.volumes.volumes.find(name).and_then(|volume| volume.about.backups).unwrap_or_default();
-        let is_here = self.node.cluster().views().volumes.get(name) == Some(&self.node.cluster().about.id);
-        ensure!(is_here && marks.get(&self.target) == self.expected.as_ref(), REPLACED);
+        let name = &self.name;
+        let marks = match &self.directory {
+            Some(directory) => directory.marks()?,
+            None => self.node.volumes.volumes.find(name).and_then(|volume| volume.about.backups),
+        };
+        let is_here = self.node.cluster().views().claims().node_of(name) == Some(self.node.cluster().about.id);
+        ensure!(is_here && marks.unwrap_or_default().get(&self.target) == self.expected.as_ref(), REPLACED);
         Ok(())
     }
 
@@ -81,11 +103,28 @@ impl Source {
             }
         };
 
-        match tokio::task::block_in_place(|| self.node.volumes.volumes.change_marks(&self.volume.name, change)) {
+        let volumes = &self.node.volumes.volumes;
+        let changed = tokio::task::block_in_place(|| match &self.directory {
+            Some(directory) => directory.change_marks(volumes, change),
+            None => volumes.change_marks(&self.name, change),
+        });
+        match changed {
             Ok(()) => self.expected = Some(mark.clone()),
             // A volume on a full disk needs its backup most. Its next backup then starts a branch.
             Err(error) => tracing::warn!(%error, "cannot store the mark of a backup"),
         }
         stored.context(REPLACED)
     }
+}
+
+/// Returns the directory of a home, or `None` if the name is not a home. Fails unless the directory has its data.
+async fn host_directory(node: &BackupAccess, name: &VolumeName) -> anyhow::Result<Option<HostDirectory>> {
+    let Some((_, home)) = node.cluster().views().homes.get(name).cloned() else { return Ok(None) };
+    let directory = HostDirectory { home: name.clone(), path: home.path.clone().into() };
+
+    let finding = host_path::inspect(&directory.path, host_path::START_TIMEOUT).await?;
+    let lacks_disk = home.lacks_disk(finding.state == PathState::Empty, finding.file_system);
+    ensure!(!lacks_disk, "{} is empty and on another file system than before: mount its disk", home.path);
+    directory.check_readable(&node.volumes.volumes)?;
+    Ok(Some(directory))
 }

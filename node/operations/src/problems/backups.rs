@@ -24,21 +24,25 @@ pub(super) fn all(views: &Views, now_ms: u64) -> impl Iterator<Item = Problem> {
 /// Returns the node that has the volume of each schedule, by the subject of the schedule's problems.
 pub(super) fn volume_holders(views: &Views, now_ms: u64) -> BTreeMap<String, NodeId> {
     let holders = views.backups.schedules.iter().filter_map(|schedule| {
-        let holder = views.volumes.get(schedule.spec.volume.as_ref()?)?;
-        Some((name(&show(views, schedule, now_ms)), *holder))
+        let holder = views.claims().node_of(schedule.spec.volume.as_ref()?)?;
+        Some((name(&show(views, schedule, now_ms)), holder))
     });
     holders.collect()
 }
 
 fn replaced(views: &Views, schedule: &BackupSchedule, shown: &ShownSchedule) -> Option<Problem> {
+    // The cluster's schedule is about to cover the new volume too.
+    if schedule.spec.coverage.follows_cluster {
+        return None;
+    }
+
     let old = schedule.spec.volume.as_ref()?;
     let new = anonymous::replacement(views, old).filter(|new| schedules_of(views, new).next().is_none())?;
     let summary = format!("Volume {new} has no backup schedule");
     let cause = format!("It has replaced the anonymous volume {old}, whose backups do not contain any later changes.");
-    let pause = if shown.pause_ms.is_some() { "--pause " } else { "" };
     let fix = Fix::new(
         "Back up the new volume, and then remove the old schedule with `shoal backup unschedule`:",
-        format!("shoal backup schedule --target {} {pause}{new}", shown.target),
+        format!("shoal backup schedule --target {} {new}", shown.target),
     );
     Some(problem(ProblemKind::BackupMissing, &name(shown), &summary, &cause, fix))
 }

@@ -1,4 +1,4 @@
-//! Checks the volume commands on homes. A home only records a node, so no command reads or changes its files.
+//! Checks the volume commands on homes. A home only records a node, so these commands never touch its files.
 
 use shoal_cluster::intent::model::home::{Dependents, Home, HomeKind};
 use shoal_cluster::intent::model::service::Service;
@@ -55,7 +55,7 @@ pub fn reject(views: &Views, name: &VolumeName) -> Result<(), HomeRefusal> {
         name: name.clone(),
         path: home.path.clone(),
         node: node_name(views, node),
-        steps: format!("use a tool such as rsync or restic on that node. To move them, {}", steps(home, "NODE")),
+        steps: format!("back them up with `shoal backup schedule {name}`. To move them, {}", steps(home, "NODE")),
     })
 }
 

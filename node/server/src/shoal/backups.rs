@@ -69,14 +69,13 @@ pub(crate) async fn remove_schedules(
     State(cluster): State<ClusterAccess>,
     params: Params,
 ) -> Result<Json<Changed>, ApiError> {
-    let removed = setup::apply_to_schedules(&cluster, &selection(&params)?, BackupCommand::RemoveSchedule).await;
+    let removed = setup::remove_schedules(&cluster, &selection(&params)?).await;
     removed.map(Json).map_err(refused)
 }
 
 /// `POST /shoal/backups/run?volume=NAME&target=NAME`: requests backups, and does not wait for them.
 pub(crate) async fn run(State(cluster): State<ClusterAccess>, params: Params) -> Result<impl IntoResponse, ApiError> {
-    let changed =
-        setup::apply_to_schedules(&cluster, &selection(&params)?, BackupCommand::Run).await.map_err(refused)?;
+    let changed = setup::request_runs(&cluster, &selection(&params)?).await.map_err(refused)?;
     Ok((Extension(RecordedStatus(StatusCode::ACCEPTED)), Json(changed)))
 }
 

@@ -106,9 +106,7 @@ pub(crate) async fn remove(
     let warning =
         (!absent.is_empty()).then(|| format!("these managers allow the access until they reconnect: {absent}"));
 
-    // An automatic backup could displace the last good one, if the key is revoked because it has done damage.
-    let has_backups = views.backups.schedules.iter().any(|schedule| schedule.spec.volume.is_none());
-    let restorable = has_backups
+    let restorable = shoal_operations::backups::changes::are_left_out(&views)
         .then(|| "restoring the last backup can bring this access back: run `shoal backup run --cluster`".to_owned());
     Ok(Json(Stored::from(applied).and(warning).and(restorable)))
 }

@@ -25,7 +25,7 @@ pub async fn create(
     }
 
     let data_dir = cluster.about.data_dir.clone();
-    let request = NodeBackup { data_dir, pause: pause_limit(&params)?, images: params.flag("images") };
+    let request = NodeBackup { data_dir, pause_max: pause_limit(&params)?, images: params.flag("images") };
     let session = (cluster.task_router)(cluster.about.id).volume(VolumeRequest::Backup(request)).await;
     snapshot_response(session.map_err(|error| ApiError::internal(&error))?).await
 }

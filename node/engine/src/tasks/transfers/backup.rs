@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use bytes::Bytes;
 use shoal_api::snapshot::SnapshotReport;
 use shoal_cluster::intent::model::service::container::VolumeName;
@@ -19,7 +19,7 @@ use super::volume::{send_archive, send_directory};
 use crate::store::backup;
 use crate::tasks::{NodeBackup, PIECE_BYTES_MAX, SessionOutput};
 use crate::volumes::Volumes;
-use crate::volumes::snapshot::{self, PauseNeeded, Snapshot};
+use crate::volumes::snapshot::{self, PauseTooShort, Snapshot, Subjects};
 
 /// An export that keeps tasks from starting fails if its client reads nothing for this long.
 pub(super) const STALL_MAX: Duration = Duration::from_mins(2);
@@ -28,19 +28,11 @@ pub(super) async fn volume(
     runtime: &Runtime,
     volumes: &Volumes,
     name: VolumeName,
-    pause: Option<Duration>,
+    pause_max: Duration,
     sender: &Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
     let live = volumes.path(name.as_str());
-    let snapshot = match snapshot::take(runtime, volumes, &BTreeSet::from([name.clone()]), pause).await {
-        Ok(snapshot) => snapshot,
-        // Exports of a volume in use have always been allowed. The report says that the archive may be inconsistent.
-        Err(error) if error.is::<PauseNeeded>() => {
-            send_report(&SnapshotReport::default(), sender).await?;
-            return send_directory(&live, Duration::MAX, sender).await;
-        }
-        Err(error) => return Err(error),
-    };
+    let snapshot = take(runtime, volumes, [name.clone()].into(), pause_max).await?;
 
     send_report(&snapshot.report, sender).await?;
     let directory = if snapshot.in_place.is_empty() { snapshot.staging.path(&name) } else { live };
@@ -54,7 +46,7 @@ pub(super) async fn node(
     sender: &Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
     let names = volumes.list().into_iter().map(|volume| volume.name).collect();
-    let snapshot = snapshot::take(runtime, volumes, &names, request.pause).await?;
+    let snapshot = take(runtime, volumes, names, request.pause_max).await?;
 
     // The state is read after the volumes, so that it records the location of each of them.
     let data = request.data_dir.clone();
@@ -78,6 +70,18 @@ pub(super) async fn node(
         sender.send_timeout(SessionOutput::Stdout(entries.slice_ref(piece)), stall_max(&snapshot)).await?;
     }
     send_archive(staging, &members, stall_max(&snapshot), sender).await
+}
+
+async fn take(
+    runtime: &Runtime,
+    volumes: &Volumes,
+    names: BTreeSet<VolumeName>,
+    pause_max: Duration,
+) -> anyhow::Result<Snapshot> {
+    match snapshot::take(runtime, volumes, &Subjects { volumes: names, ..Subjects::default() }, pause_max).await {
+        Err(error) if error.is::<PauseTooShort>() => Err(anyhow!("{error:#}: raise the limit with --pause-timeout")),
+        taken => taken,
+    }
 }
 
 /// Copies the index of the image store, which a pull can replace at any time. Returns `false` if there is no index.

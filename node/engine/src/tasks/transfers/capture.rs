@@ -1,6 +1,6 @@
 //! Keeps one snapshot of several volumes, from which a backup reads an archive for each volume and each target.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::backup::STALL_MAX;
 use super::volume::send_directory;
 use crate::tasks::{Session, SessionOutput, Tasks, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
-use crate::volumes::snapshot::{self, PauseNeeded, PausedInVain};
+use crate::volumes::snapshot::{self, PauseTooShort, PausedInVain, Subjects};
 
 /// A snapshot of volumes of this node. It is removed when this value and all its archives are gone.
 #[derive(Debug)]
@@ -49,13 +49,10 @@ impl From<anyhow::Error> for CaptureError {
 }
 
 impl Capture {
-    /// Captures volumes at one instant. `pause` is the longest pause that the schedules allow.
-    pub async fn take(
-        own: &dyn Tasks,
-        names: BTreeSet<VolumeName>,
-        pause: Option<Duration>,
-    ) -> Result<Arc<Self>, CaptureError> {
-        let mut session = own.volume(VolumeRequest::Capture { names, pause }).await.map_err(anyhow::Error::from)?;
+    /// Captures volumes and host directories at one instant.
+    pub async fn take(own: &dyn Tasks, subjects: Subjects, pause_max: Duration) -> Result<Arc<Self>, CaptureError> {
+        let mut session =
+            own.volume(VolumeRequest::Capture { subjects, pause_max }).await.map_err(anyhow::Error::from)?;
         let taken: Result<Taken, CaptureError> = match session.output.recv().await {
             Some(SessionOutput::Stdout(json)) => serde_json::from_slice(&json).map_err(anyhow::Error::from)?,
             Some(SessionOutput::Stderr(error)) => Err(anyhow!("{}", String::from_utf8_lossy(&error)).into()),
@@ -93,17 +90,17 @@ impl Capture {
 pub(super) async fn keep(
     runtime: &Runtime,
     volumes: &Volumes,
-    names: &BTreeSet<VolumeName>,
-    pause: Option<Duration>,
+    subjects: &Subjects,
+    pause_max: Duration,
     sender: &mpsc::Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
-    let snapshot = match snapshot::take(runtime, volumes, names, pause).await {
+    let snapshot = match snapshot::take(runtime, volumes, subjects, pause_max).await {
         Ok(snapshot) => snapshot,
-        Err(error) => return report(Err(explain(error, names)), sender).await,
+        Err(error) => return report(Err(explain(error, subjects)), sender).await,
     };
 
     let mut directories = BTreeMap::new();
-    for name in names {
+    for name in subjects.names() {
         let is_in_place = snapshot.in_place.contains_key(name);
         let directory = if is_in_place { volumes.path(name.as_str()) } else { snapshot.staging.path(name) };
         directories.insert(name.clone(), directory);
@@ -120,16 +117,13 @@ async fn report(taken: Result<Taken, CaptureError>, sender: &mpsc::Sender<Sessio
     Ok(sender.send(SessionOutput::Stdout(json.into())).await?)
 }
 
-/// Replaces the advice for an export with the advice for a schedule.
-fn explain(error: anyhow::Error, names: &BTreeSet<VolumeName>) -> CaptureError {
-    let needs_pause = error.is::<PauseNeeded>();
+/// Adds the advice for a schedule.
+fn explain(error: anyhow::Error, subjects: &Subjects) -> CaptureError {
+    let needs_pause = error.is::<PauseTooShort>();
     let mut error = CaptureError::from(error);
     if needs_pause {
-        let listed = names.iter().map(VolumeName::as_str).collect::<Vec<_>>().join(" ");
-        error.message = format!(
-            "tasks write to the volume, and its file system cannot clone it quickly: run `shoal backup schedule \
-             --pause {listed}` to pause them while the volume is copied"
-        );
+        let listed = subjects.names().map(VolumeName::as_str).collect::<Vec<_>>().join(" ");
+        error.message += &format!(": raise the limit with `shoal backup schedule --pause-timeout DURATION {listed}`");
     }
     error
 }
@@ -140,7 +134,7 @@ mod tests {
 
     #[test]
     fn failed_capture_reports_its_pause() {
-        let paused_ms = |error| Capture::paused_ms_before(&explain(error, &BTreeSet::new()).into());
+        let paused_ms = |error| Capture::paused_ms_before(&explain(error, &Subjects::default()).into());
         assert_eq!(paused_ms(anyhow!("the disk is full")), 0);
         assert_eq!(paused_ms(anyhow!("too slow").context(PausedInVain { paused_ms: 5_000 })), 5_000);
     }

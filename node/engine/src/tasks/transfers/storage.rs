@@ -39,6 +39,10 @@ pub(in crate::tasks) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, reques
                 tokio::task::block_in_place(|| volumes.change_marks(&name, |old| *old = Some(marks)))
                     .map_err(Into::into)
             }
+            StorageRequest::MarkDirectory { directory, marks } => {
+                tokio::task::block_in_place(|| directory.change_marks(&volumes, |old| *old = Some(marks)))
+                    .map_err(Into::into)
+            }
         };
         super::end_session(done, &sender).await;
     });

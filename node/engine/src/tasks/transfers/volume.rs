@@ -4,7 +4,6 @@
 //! unpacked into a temporary directory and replaces the volume only once all of it is on disk.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
 use std::io::{BufReader, ErrorKind};
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
@@ -13,18 +12,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use shoal_api::snapshot::PAUSE_DEFAULT;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::Runtime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio_util::io::SyncIoBridge;
 
 use super::{backup, capture};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
-use crate::volumes::{Volumes, archive_end};
+use crate::volumes::exchange::Member;
+use crate::volumes::host_directory::HostDirectory;
+use crate::volumes::room::Room;
+use crate::volumes::{Volumes, archive_end, snapshot};
 
 /// Options that only GNU tar supports.
 const GNU_OPTIONS: [&str; 4] = ["--sparse", "--acls", "--xattrs", "--xattrs-include=*"];
@@ -42,7 +46,7 @@ pub(in crate::tasks) fn open(
     volumes: Arc<Volumes>,
     request: VolumeRequest,
 ) -> Result<Session, TaskError> {
-    check(&volumes, &request).map_err(|error| TaskError::Refused(error.to_string()))?;
+    check(&runtime, &volumes, &request).map_err(|error| TaskError::Refused(error.to_string()))?;
 
     let (input, received) = mpsc::channel(WAITING_MAX);
     let (sender, output) = mpsc::channel(WAITING_MAX);
@@ -50,16 +54,21 @@ pub(in crate::tasks) fn open(
         let done = match request {
             VolumeRequest::Export(name) => send_directory(&volumes.path(name.as_str()), Duration::MAX, &sender).await,
             VolumeRequest::Snapshot { name, pause_ms } => {
-                let pause = pause_ms.map(Duration::from_millis);
+                let pause = pause_ms.map_or(PAUSE_DEFAULT, Duration::from_millis);
                 while_connected(received, backup::volume(&runtime, &volumes, name, pause, &sender)).await
             }
             VolumeRequest::Backup(request) => {
                 while_connected(received, backup::node(&runtime, &volumes, request, &sender)).await
             }
-            VolumeRequest::Capture { names, pause } => {
-                while_connected(received, capture::keep(&runtime, &volumes, &names, pause, &sender)).await
+            VolumeRequest::Capture { subjects, pause_max } => {
+                while_connected(received, capture::keep(&runtime, &volumes, &subjects, pause_max, &sender)).await
             }
-            VolumeRequest::Import { name, replace } => import(volumes, name, replace, received).await,
+            VolumeRequest::Import { name, replace } => import(volumes, name, replace, None, received).await,
+            VolumeRequest::ImportTogether { name, replace, group } => {
+                let member = volumes.join(group);
+                import(volumes, name, replace, Some(member), received).await
+            }
+            VolumeRequest::ImportDirectory(directory) => import_directory(directory, received).await,
             VolumeRequest::Remove(name) => remove(volumes, name).await,
         };
 
@@ -68,11 +77,19 @@ pub(in crate::tasks) fn open(
     Ok(Session { pid: 0, input, output })
 }
 
-fn check(volumes: &Volumes, request: &VolumeRequest) -> anyhow::Result<()> {
+fn check(runtime: &Runtime, volumes: &Volumes, request: &VolumeRequest) -> anyhow::Result<()> {
     match request {
         VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } => check_export(volumes, name),
-        VolumeRequest::Capture { names, .. } => names.iter().try_for_each(|name| check_export(volumes, name)),
-        VolumeRequest::Import { name, replace } => check_import(volumes, name, *replace),
+        VolumeRequest::Capture { subjects, .. } => {
+            subjects.volumes.iter().try_for_each(|name| check_export(volumes, name))
+        }
+        VolumeRequest::Import { name, replace } | VolumeRequest::ImportTogether { name, replace, .. } => {
+            check_import(volumes, name, *replace)
+        }
+        VolumeRequest::ImportDirectory(directory) => {
+            snapshot::check_unwritten(runtime, volumes, directory)?;
+            directory.check_empty()
+        }
         VolumeRequest::Backup(_) | VolumeRequest::Remove(_) => Ok(()),
     }
 }
@@ -93,7 +110,7 @@ fn check_import(volumes: &Volumes, name: &VolumeName, replace: bool) -> anyhow::
 }
 
 async fn remove(volumes: Arc<Volumes>, name: VolumeName) -> anyhow::Result<()> {
-    tokio::task::spawn_blocking(move || volumes.remove(&name)).await??;
+    spawn_blocking(move || volumes.remove(&name)).await??;
     Ok(())
 }
 
@@ -144,33 +161,63 @@ async fn import(
     volumes: Arc<Volumes>,
     name: VolumeName,
     replace: bool,
-    archive: mpsc::Receiver<SessionInput>,
+    member: Option<Member>,
+    mut archive: mpsc::Receiver<SessionInput>,
 ) -> anyhow::Result<()> {
     let incoming = volumes.incoming()?;
-    let unpacked = unpack(&incoming, &volumes.path(name.as_str()), archive).await;
+    let imported = async {
+        unpack(&incoming, &volumes.path(name.as_str()), first_piece(&mut archive).await?, archive).await?;
+        let incoming = incoming.clone();
+        let synced = incoming.clone();
+        spawn_blocking(move || shoal_sys::file::sync_file_system(&synced)).await??;
+
+        // A container may have written to the volume during the transfer.
+        check_import(&volumes, &name, replace)?;
+        match member {
+            Some(member) => member.exchange(volumes, name, incoming).await,
+            None => Ok(spawn_blocking(move || volumes.exchange(&name, &incoming)).await??),
+        }
+    };
+    let imported = imported.await;
+
+    // The directory now holds the old contents or a partial import. If this fails, the next daemon removes it.
+    let _ = spawn_blocking(move || shoal_containers::remove_tree(&incoming)).await;
+    imported
+}
+
+async fn import_directory(directory: HostDirectory, mut archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
+    // A plan sends no archive, and must not create the directory.
+    let first = first_piece(&mut archive).await?;
+    let incoming = directory.incoming().with_context(|| format!("cannot write to {}", directory.path.display()))?;
+    let unpacked = unpack(&incoming, &directory.path, first, archive).await;
 
     let commit = move || {
-        let done = unpacked.and_then(|()| {
-            rustix::fs::syncfs(File::open(&incoming)?)?;
-            // A container may have written to the volume during the transfer.
-            check_import(&volumes, &name, replace)?;
-            Ok(volumes.exchange(&name, &incoming)?)
-        });
-        // The directory now holds the old contents or a partial import. If this fails, the next daemon removes it.
+        let done = unpacked.and_then(|()| directory.fill(&incoming));
+        // If this fails, the next restore removes the directory.
         let _ = shoal_containers::remove_tree(&incoming);
         done
     };
-    tokio::task::spawn_blocking(commit).await?
+    spawn_blocking(commit).await?
+}
+
+async fn first_piece(archive: &mut mpsc::Receiver<SessionInput>) -> anyhow::Result<Bytes> {
+    let Some(SessionInput::Data(piece)) = archive.recv().await else { anyhow::bail!("the archive is empty") };
+    Ok(piece)
 }
 
 /// An archive without an entry for `.` keeps the owner and the mode of the directory `replaced`, if that exists.
-async fn unpack(into: &Path, replaced: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
+async fn unpack(
+    into: &Path,
+    replaced: &Path,
+    mut piece: Bytes,
+    mut archive: mpsc::Receiver<SessionInput>,
+) -> anyhow::Result<()> {
     if let Ok(current) = replaced.metadata() {
         chown(into, Some(current.uid()), Some(current.gid())).context("cannot keep the owner of the volume")?;
         std::fs::set_permissions(into, current.permissions()).context("cannot keep the mode of the volume")?;
     }
 
-    let Some(SessionInput::Data(mut piece)) = archive.recv().await else { anyhow::bail!("the archive is empty") };
+    let room = Room::of(into)?;
     let is_gzip = piece.starts_with(&GZIP_MAGIC);
     let mut tar = tar(into, &[if is_gzip { "-xpzf" } else { "-xpf" }, "-"]).await?;
     let mut input = tar.stdin.take().context("the stdin of `tar` is not piped")?;
@@ -186,13 +233,21 @@ async fn unpack(into: &Path, replaced: &Path, mut archive: mpsc::Receiver<Sessio
     let lead_bytes = if is_gzip { 16 << 10 } else { 2 * PIECE_BYTES_MAX };
     let (mut copy, copied) = tokio::io::duplex(lead_bytes);
     let mut copied = BufReader::with_capacity(lead_bytes, SyncIoBridge::new(copied));
-    let check = tokio::task::spawn_blocking(move || {
+    let check = spawn_blocking(move || {
         archive_end::find(&mut copied, is_gzip)?;
         std::io::copy(&mut copied, &mut std::io::sink())
     });
 
     // A write fails when its reader has stopped. The results of both readers are checked below.
     while copy.write_all(&piece).await.is_ok() {
+        if room.is_low()? {
+            let room = room.clone();
+            if let Err(error) = spawn_blocking(move || room.check()).await? {
+                tar.kill().await?;
+                return Err(error.into());
+            }
+        }
+
         let written = input.write_all(&piece).await;
         let Some(SessionInput::Data(next)) = archive.recv().await else { break };
         if written.is_err() {
@@ -256,11 +311,8 @@ mod tests {
             fs::set_permissions(replaced.path(), Permissions::from_mode(0o770)).unwrap();
 
             let archive = tar(source.path(), &["-cf", "-", member]).await.unwrap().wait_with_output().await.unwrap();
-            let (sender, receiver) = mpsc::channel(1);
-            assert!(sender.send(SessionInput::Data(archive.stdout.into())).await.is_ok());
-            drop(sender);
-
-            unpack(into.path(), replaced.path(), receiver).await.unwrap();
+            let (_, rest) = mpsc::channel(1);
+            unpack(into.path(), replaced.path(), archive.stdout.into(), rest).await.unwrap();
             assert_eq!(into.path().metadata().unwrap().mode() & 0o777, expected);
         }
     }

@@ -135,7 +135,7 @@ impl Volumes {
 
         if !top.join(COMPLETE).exists() {
             ensure!(!self.has_own_mount(name), "volume {name} is on a mount of its own: copy the files yourself");
-            let staging = Staging::create(self).await?;
+            let staging = Staging::create(self)?;
             let directories: Vec<PathBuf> = sources.values().map(|source| self.path(source.as_str())).collect();
             staging.check_space(&directories).await?;
 

@@ -20,16 +20,17 @@ use shoal_cluster::{Command, NewObject, NodeId, ObjectId, Views};
 use shoal_sys::random::random;
 
 use super::encoding::Encoded;
+use super::homes::Homes;
 use super::nodes::{self, SavedNode};
 use super::scope::{self, Scope};
 use super::sources::Sources;
 use super::{SavedData, SavedService, State};
-use crate::backups::BackupAccess;
 use crate::backups::destination::{Destination, Replacement, copy_on};
 use crate::backups::groups::Groups;
 use crate::backups::history::{self, Chosen};
 use crate::backups::progress::Progress;
 use crate::backups::restore::{advice_for_successor, can_run};
+use crate::backups::{BackupAccess, coverage};
 use crate::describe::names::node_name;
 use crate::describe::waits;
 use crate::volumes::anonymous;
@@ -85,8 +86,13 @@ impl<'a> Step<'a> {
         Self { note: note.to_string(), ..self }
     }
 
-    fn providing(self, name: &VolumeName) -> Self {
+    pub(super) fn providing(self, name: &VolumeName) -> Self {
         Self { provides: Some(name.clone()), ..self }
+    }
+
+    /// Returns `true` if the step brings back an object.
+    pub(super) fn creates(&self) -> bool {
+        matches!(self.action, Action::Create(_) | Action::Volume(..) | Action::Service { .. } | Action::Schedule(_))
     }
 
     fn word(&self) -> &'static str {
@@ -141,10 +147,12 @@ impl<'a> Planner<'a> {
         }
         steps.extend(self.external_volumes());
 
-        let volumes = self.volumes(&nodes).await;
+        let mut homes = self.homes(&nodes).await;
+        steps.append(&mut homes.steps);
+        let volumes = self.volumes(&nodes, std::mem::take(&mut homes.restored)).await;
         let mut services = Vec::new();
         for service in state.services.iter().filter(|service| self.scope.has_service(&service.spec.0)) {
-            services.push(self.service(service, &volumes, &inputs).await);
+            services.push(self.service(service, &volumes, &homes, &inputs).await);
         }
         steps.extend(volumes);
         steps.extend(services);
@@ -251,10 +259,20 @@ impl<'a> Planner<'a> {
         steps
     }
 
-    /// `nodes` has the replacement of each node in the backup.
-    async fn volumes(&self, nodes: &BTreeMap<String, NodeId>) -> Vec<Step<'a>> {
+    /// `nodes` has the replacement of each node in the backup. `directories` are the host directories to restore.
+    async fn volumes(
+        &self,
+        nodes: &BTreeMap<String, NodeId>,
+        directories: Vec<(Destination, Chosen)>,
+    ) -> Vec<Step<'a>> {
         let mut steps = BTreeMap::new();
         let mut backups = Vec::new();
+        let mut destinations = BTreeMap::new();
+        for (destination, chosen) in directories {
+            backups.push((destination.name.clone(), chosen));
+            destinations.insert(destination.name.clone(), destination);
+        }
+
         for name in self.state.volumes.keys().filter(|name| self.scope.has_volume(name)) {
             if let Some(step) = self.superseded_volume(name) {
                 steps.insert(name.clone(), step);
@@ -273,13 +291,21 @@ impl<'a> Planner<'a> {
 
         let schedules = self.state.schedules.iter().map(|schedule| &schedule.0.spec).collect();
         let anonymous = self.state.services.iter().flat_map(|service| &service.anonymous_volumes).collect();
-        let groups = Groups { services: self.state.specs().collect(), anonymous, schedules };
+        let homes = self.state.homes.iter().map(|saved| (saved.home.name(), &saved.home)).collect();
+        let groups = Groups { services: self.state.specs().collect(), anonymous, homes, schedules };
         history::align(&mut backups, None, &groups, self.progress);
 
         let mut planned = BTreeMap::new();
         for (name, chosen) in backups {
-            let at = nodes.get(&self.state.volumes[&name].node).copied().unwrap_or(self.node.cluster().about.id);
-            let step = self.restored_volume(&name, chosen, at, &mut planned).await;
+            let destination = match destinations.remove(&name) {
+                Some(directory) => Ok(directory),
+                None => {
+                    let at =
+                        nodes.get(&self.state.volumes[&name].node).copied().unwrap_or(self.node.cluster().about.id);
+                    Destination::check(self.node, &name, at, self.request.force).await
+                }
+            };
+            let step = destination.and_then(|destination| self.restored_volume(destination, chosen, &mut planned));
             steps.insert(name, step);
         }
 
@@ -335,28 +361,34 @@ impl<'a> Planner<'a> {
         Ok(Step::skip("volume", name, lack))
     }
 
-    async fn restored_volume(
+    fn restored_volume(
         &self,
-        name: &VolumeName,
+        destination: Destination,
         chosen: Chosen,
-        at: NodeId,
         planned: &mut BTreeMap<NodeId, u64>,
     ) -> anyhow::Result<Step<'a>> {
-        let destination = Destination::check(self.node, name, at, self.request.force).await?;
-        let mut note = format!("on node {}, from {}", node_name(self.views, &at), chosen.describe());
+        let name = &destination.name.clone();
+        let mut note = format!("on node {}, from {}", node_name(self.views, &destination.at), chosen.describe());
         match &destination.risk {
             Some(risk) if self.request.is_dry_run => note = format!("{note}; needs --force, because {risk}"),
             Some(_) | None => destination.check_allowed()?,
         }
         destination.check_space(self.views, &chosen.found.backup, planned)?;
 
-        let gets_schedules = self.has_settings() && !self.request.drill && self.state.targets_of(name).next().is_some();
+        let is_saved = self.has_settings() && !self.request.drill && self.state.targets_of(name).next().is_some();
+        let gets_schedules = is_saved || coverage::covers(self.views, name);
         let replacement = Replacement { destination, chosen, gets_schedules };
         Ok(Step::new("volume", name, Action::Volume(Box::new(replacement))).with_note(note))
     }
 
     /// `volumes` are the steps for the volumes, and `nodes` have the labels that the restore gives them.
-    async fn service(&self, service: &'a SavedService, volumes: &[Step<'a>], nodes: &[NodeInput]) -> Step<'a> {
+    async fn service(
+        &self,
+        service: &'a SavedService,
+        volumes: &[Step<'a>],
+        homes: &Homes<'_>,
+        nodes: &[NodeInput],
+    ) -> Step<'a> {
         let spec = &service.spec.0;
         let step = |action| Step::new("service", &spec.name, action);
         if self.views.services.iter().any(|existing| existing.spec.name.folded() == spec.name.folded()) {
@@ -384,11 +416,12 @@ impl<'a> Planner<'a> {
                 _ => places.extend(self.views.volumes.get(name).map(|holder| (name, *holder))),
             }
         }
-        if let Some(obstacle) = self.obstacle(spec, &places, nodes) {
+        if let Some(obstacle) = self.obstacle(spec, &places, nodes).or_else(|| homes.obstacle(spec, &self.state.homes))
+        {
             return step(Action::Service { saved: service, can_start: false }).with_note(obstacle);
         }
 
-        step(Action::Service { saved: service, can_start: true }).with_note(data_left_out(spec))
+        step(Action::Service { saved: service, can_start: true }).with_note(data_left_out(self.state, spec))
     }
 
     /// Says why a task of a service could not be placed. `places` has the node of each of its volumes.
@@ -461,13 +494,15 @@ impl<'a> Planner<'a> {
 }
 
 /// Describes the data of a service that no backup has.
-fn data_left_out(spec: &ServiceSpec) -> String {
+fn data_left_out(state: &State, spec: &ServiceSpec) -> String {
     let mut notes = Vec::new();
     if spec.mode.is_global() && spec.task.container.volumes().next().is_some() {
         notes.push("the volumes that it has on each node are not restored".to_owned());
     }
     for (_, class) in spec.task.container.classified() {
-        if let MountClass::HostPath(path) = class {
+        if let MountClass::HostPath(path) = class
+            && state.homes.iter().all(|saved| saved.home.service != spec.name)
+        {
             notes.push(format!("the files in the host path {path} are not restored"));
         }
     }

@@ -22,7 +22,11 @@ use crate::backups::progress::Progress;
 use crate::backups::restore::advice_for_successor;
 use crate::backups::summary::ago;
 use crate::backups::target::Target;
+use crate::backups::turn::Turn;
 use crate::backups::{BackupAccess, choose, destination, images, lineage};
+
+/// The maximum number of backups in which a restore looks for a removed service. The default retention keeps fewer.
+const SEARCHED_MAX: usize = 100;
 
 struct Recovery<'a> {
     node: &'a BackupAccess,
@@ -39,7 +43,7 @@ struct Recovery<'a> {
 /// Restores a backup of the cluster's state. Returns the services that should start.
 pub(in crate::backups) async fn run(
     node: &BackupAccess,
-    first: &Chosen,
+    first: Chosen,
     request: &Restore,
     progress: &Progress,
 ) -> anyhow::Result<Vec<String>> {
@@ -55,12 +59,16 @@ pub(in crate::backups) async fn run(
     let mut state: State = first.source().restic.manifest(&first.found.backup).await?;
     let sources = Sources::probe(node, &state, progress).await?;
     let is_named = request.snapshot.is_some() || request.selection.target.is_some();
-    let newer = if is_named { None } else { sources.newer_state(first).await };
-    if let Some(newer) = &newer {
+    let mut chosen = first;
+    if !is_named && let Some(newer) = sources.newer_state(&chosen).await {
         state = newer.source().restic.manifest(&newer.found.backup).await?;
+        chosen = newer;
+    }
+    if request.snapshot.is_none() {
+        state = go_back_to_scope(&mut chosen, state, request).await?;
     }
 
-    let chosen = newer.as_ref().unwrap_or(first);
+    let chosen = &chosen;
     let source = chosen.source();
     let backup = &chosen.found.backup;
     let views = node.cluster().views();
@@ -77,6 +85,13 @@ pub(in crate::backups) async fn run(
         progress.step(line);
     }
 
+    if !is_new_cluster && request.snapshot.is_none() && !steps.iter().any(Step::creates) {
+        progress.warn(
+            "this backup has nothing that is missing, perhaps because it was made after the removal: name the removed \
+             service with --service, or an earlier backup with --snapshot"
+                .to_owned(),
+        );
+    }
     for omission in &state.omissions {
         progress.warn(format!("the backup lacks {omission}: load it with `shoal image load`"));
     }
@@ -119,6 +134,18 @@ pub(in crate::backups) async fn run(
     let failures = recovery.failures;
     ensure!(failures == 0, "{failures} object(s) were not restored: fix the causes, and run the command again");
     Ok(recovery.services)
+}
+
+/// Chooses the newest backup that has the requested stacks and services, and returns its state. Their removal has
+/// probably started a backup that lacks them.
+async fn go_back_to_scope(chosen: &mut Chosen, mut state: State, request: &Restore) -> anyhow::Result<State> {
+    for _ in 0..SEARCHED_MAX {
+        if Scope::new(&state, request).is_ok() || !chosen.go_back() {
+            break;
+        }
+        state = chosen.source().restic.manifest(&chosen.found.backup).await?;
+    }
+    Ok(state)
 }
 
 impl<'a> Recovery<'a> {
@@ -188,8 +215,11 @@ impl<'a> Recovery<'a> {
 
     async fn restore_service(&mut self, service: &SavedService, can_start: bool) -> anyhow::Result<()> {
         let mut spec = Box::new(service.spec.0.clone());
+        let has_home = |name: &VolumeName| {
+            self.state.homes.iter().any(|saved| saved.home.service == spec.name && saved.home.name() == *name)
+        };
         if let Some(volume) =
-            self.missing.iter().find(|volume| scope::mounts(&spec, volume) || service.mounts_volume(volume))
+            self.missing.iter().find(|name| scope::mounts(&spec, name) || service.mounts_volume(name) || has_home(name))
         {
             bail!("it needs volume {volume}");
         }
@@ -258,7 +288,8 @@ impl<'a> Recovery<'a> {
             self.progress.warn(format!("run `shoal backup choose --cluster` after the next backup: {error:#}"));
         }
 
-        let credentials = target.prepare(cluster, spec.volume.as_ref()).await?.credentials;
+        let turn = Turn::take(cluster).await?;
+        let credentials = target.prepare(cluster, spec.volume.as_ref(), &turn).await?.credentials;
         self.apply(Command::Backup(BackupCommand::WriteSchedule { spec, credentials })).await
     }
 

@@ -65,17 +65,20 @@ impl Settings {
             let key = cluster.unwrap(views, &root.key).context("cannot decrypt the key of the internal CA")?;
             settings.root = Some((root.certificate_pem.clone(), Secret(key)));
         }
-        for certificate in views.certificates.stored.iter().filter(|certificate| !certificate.is_own()) {
-            // The restored cluster orders a missing certificate again.
-            if let Some(pem) = views.encrypted.open(&certificate.contents, &cluster.about.id, &*cluster.about.vault) {
-                settings.certificates.push((Encoded(certificate.clone()), Secret(pem)));
-            }
-        }
         for receiver in views.monitoring.receivers.iter() {
             let url = cluster.unwrap(views, &receiver.url).context("cannot decrypt the URL of an alert receiver")?;
             settings.receivers.push((Encoded(receiver.clone()), Secret(url)));
         }
         Ok(settings)
+    }
+
+    pub(super) fn add_certificates(&mut self, cluster: &ClusterAccess, views: &Views) {
+        for certificate in views.certificates.stored.iter().filter(|certificate| !certificate.is_own()) {
+            // The restored cluster orders a missing certificate again.
+            if let Some(pem) = views.encrypted.open(&certificate.contents, &cluster.about.id, &*cluster.about.vault) {
+                self.certificates.push((Encoded(certificate.clone()), Secret(pem)));
+            }
+        }
     }
 
     /// Returns the volumes whose data is on a share or with a plugin.

@@ -44,6 +44,7 @@ fn scheduled(holder: u8, results: &[BackupResult]) -> Views {
         keep: Retention::default(),
         pause_ms: None,
         verify_ms: None,
+        coverage: Default::default(),
     };
     let schedule = BackupSchedule { id: ObjectId([1; 16]), spec, since_ms: 0, requests: 1, known_slots: 0 };
     views.backups.schedules = [schedule].into_iter().collect();

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::TryStreamExt;
-use shoal_api::snapshot::{self, PAUSE_MAX, SnapshotReport};
+use shoal_api::snapshot::{self, PAUSE_DEFAULT, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::NodeId;
 use shoal_engine::tasks::{Session, SessionOutput, VolumeRequest};
 use shoal_engine::volumes::users;
@@ -43,21 +43,21 @@ pub(crate) async fn export(
 
     let current = views.volumes.get(&name).copied().or_else(|| anonymous::node_of_slot(&views, &name));
     let at = requested.or(current).unwrap_or(node.cluster.about.id);
-    let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
+    let pause_ms = Some(pause_limit(&params)?.as_millis() as u64);
     snapshot_response(open(&node.cluster, at, VolumeRequest::Snapshot { name, pause_ms }).await?).await
 }
 
-/// Returns the longest pause that the client allows, if it allows one.
-pub(crate) fn pause_limit(params: &Params) -> Result<Option<Duration>, ApiError> {
+/// Returns the longest pause that the client allows.
+pub(crate) fn pause_limit(params: &Params) -> Result<Duration, ApiError> {
     if params.text("pause").is_none() {
-        return Ok(None);
+        return Ok(PAUSE_DEFAULT);
     }
 
     let limit = Duration::from_millis(params.number("pause")?);
     if limit.is_zero() || limit > PAUSE_MAX {
         return Err(ApiError::BadRequest("invalid pause timeout: it must be between 1 ms and 1 hour".to_owned()));
     }
-    Ok(Some(limit))
+    Ok(limit)
 }
 
 /// Waits until a session has taken its snapshot, and responds with the report in a header and the archive as the body.
