@@ -4,14 +4,16 @@
 //! a database under load, a remote repository and the passing of time.
 
 mod branches;
+mod defaults;
 pub(crate) mod exports;
+mod instants;
 mod recovery;
 mod remote;
 mod site;
+mod storage;
 mod targets;
 
 use anyhow::{Context, Result, ensure};
-use shoal_api::backups::BackupList;
 
 use self::site::{MANAGER, SPARE, Site, WORKER};
 use crate::support::harness::{self, named_by_function};
@@ -27,12 +29,16 @@ const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     interrupted_restore_changes_nothing,
     lost_volume_is_restored_on_another_node,
     new_cluster_needs_only_the_password,
-    new_volume_schedule_requests_a_backup_of_the_state,
 ];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
     vec![
         harness::trial("backups_survive_faults_and_restore_a_cluster", || run_steps(STEPS)),
+        harness::trial("two_commands_protect_a_changing_cluster", || run_on(Site::with_host_paths()?, defaults::STEPS)),
+        harness::trial("schedule_of_the_cluster_manages_its_volumes", || run_steps(defaults::LATER_STEPS)),
+        harness::trial("no_copy_is_torn", instants::no_copy_is_torn),
+        harness::trial("managers_create_one_repository", storage::managers_create_one_repository),
+        harness::trial("restore_watches_a_compressing_disk", storage::restore_watches_a_compressing_disk),
         harness::trial("backups_keep_every_branch", || run_steps(branches::STEPS)),
         harness::trial("restores_plan_first_and_spare_production", || run_steps(recovery::STEPS)),
         harness::trial("volumes_have_one_history_in_all_targets", || run_steps(targets::STEPS)),
@@ -41,7 +47,10 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
 }
 
 fn run_steps(steps: &[(&'static str, harness::Test<Site>)]) -> Result<()> {
-    let mut site = Site::create()?;
+    run_on(Site::create()?, steps)
+}
+
+fn run_on(mut site: Site, steps: &[(&'static str, harness::Test<Site>)]) -> Result<()> {
     for (name, step) in steps {
         step(&mut site).context(*name)?;
     }
@@ -57,7 +66,7 @@ fn worker_backs_up_its_volume(site: &mut Site) -> Result<()> {
     site.fails(MANAGER, "shoal backup schedule --cron '0 0 30 2 *' data", "matches no date")?;
     site.install_restic(WORKER)?;
 
-    site.run("shoal backup schedule --cron @never --keep-last 1 --pause data")?;
+    site.run("shoal backup schedule --cron @never --keep-last 1 data")?;
     site.shows(LIST, "data node2 ok")?;
     site.shows("shoal plan --fail node2", "the last backup of volume data was")?;
     site.dashboard_shows("volumes", "Up to date")?;
@@ -146,7 +155,7 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
         echo bad | shoal secret update --detach key -
         shoal service rollback db
         shoal access add former --role read
-        shoal backup schedule --cron @never --cluster",
+        shoal backup schedule --cron @never --cluster --exclude copy",
     )?;
     site.run("shoal access rm former 2>&1 | grep 'shoal backup run --cluster'")?;
     site.hosts.hosts[MANAGER].die();
@@ -178,17 +187,4 @@ fn new_cluster_needs_only_the_password(site: &mut Site) -> Result<()> {
     let settings = site.on(SPARE, "shoal backup ls --format '{{.Name}}'; shoal alert ls --quiet")?;
     ensure!(settings == "(cluster)\ndata\n127.0.0.1\n", "{settings}");
     Ok(())
-}
-
-fn new_volume_schedule_requests_a_backup_of_the_state(site: &mut Site) -> Result<()> {
-    site.on(SPARE, "shoal backup schedule --detach --cron @yearly --cluster")?;
-    let before = requested_state_backups(site)?;
-    site.on(SPARE, "shoal backup schedule --detach --cron @never copy")?;
-    ensure!(requested_state_backups(site)? == before + 1);
-    Ok(())
-}
-
-fn requested_state_backups(site: &Site) -> Result<u64> {
-    let list: BackupList = serde_json::from_value(site.hosts.hosts[SPARE].get("/shoal/backups")?)?;
-    Ok(list.schedules.iter().find(|schedule| schedule.volume.is_none()).context("expected a schedule")?.requests)
 }

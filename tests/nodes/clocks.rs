@@ -147,7 +147,7 @@ impl Site {
             storage.display()
         ))?;
         let schedule = ["backup", "schedule", "--cron", &daily];
-        office.ok(self.stepped, &[&schedule[..], &["--pause", "data"]].concat())?;
+        office.ok(self.stepped, &[&schedule[..], &["data"]].concat())?;
         office.ok(self.stepped, &[&schedule[..], &["--cluster"]].concat()).map(drop)
     }
 

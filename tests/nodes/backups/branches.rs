@@ -57,7 +57,7 @@ fn only_a_missing_repository_has_nothing_to_remove(site: &mut Site) -> Result<()
 fn backup_from_the_future_expires(site: &mut Site) -> Result<()> {
     site.install_restic(WORKER)?;
     site.set_fault(WORKER, "future")?;
-    site.shows("shoal backup schedule --cron @never --keep-last 1 --pause data", "replace the default")?;
+    site.shows("shoal backup schedule --cron @never --keep-last 1 data", "replace the default")?;
     let future = site.snapshots()?;
     site.set_fault(WORKER, "")?;
 
@@ -75,6 +75,14 @@ fn unreadable_file_removes_nothing(site: &mut Site) -> Result<()> {
     let printed = site.run(RUN)?;
     ensure!(printed.contains("cannot be read"), "{printed}");
     site.fails(MANAGER, "shoal backup restore --name copy data", "cannot be read")?;
+
+    site.run("rm -rf ../*/data/backup-cache")?;
+    for host in [MANAGER, WORKER] {
+        site.set_fault(host, "strict")?;
+    }
+    let intact = site.snapshots()?.remove(0);
+    site.run(&format!("shoal backup restore --name intact --node node1 --snapshot {intact} data"))?;
+    site.has(MANAGER, "intact", "first")?;
 
     site.run("cp intact $(cat damaged)")?;
     ensure!(site.snapshots()?.len() == 2);

@@ -1,8 +1,7 @@
 //! Tests consistent volume exports and node backups next to a task that writes all the time.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -61,34 +60,45 @@ fn check_consistent(host: &Host, archive: &str, folder: &str) -> Result<()> {
     Ok(())
 }
 
-/// Restarts a daemon with a `cp` that waits while the returned file exists. This keeps a pause open for a test.
-fn install_slow_copy(host: &mut Host) -> Result<PathBuf> {
-    let folder = host.node.directory.join("programs");
-    fs::create_dir_all(&folder)?;
-    let cp = "case \" $* \" in *' -a '*) while [ -e \"$0.hold\" ]; do : > \"$0.waits\"; sleep 0.05; done; esac\n\
-              exec /bin/cp \"$@\"";
-    let shoal = format!("PATH={}:$PATH exec {PROGRAM} \"$@\"", folder.display());
-    for (name, code) in [("cp", cp), ("shoal", &shoal)] {
-        fs::write(folder.join(name), format!("#!/bin/sh\n{code}\n"))?;
-        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o755))?;
-    }
+/// Has a lease on a file of the volume until it is dropped. The copy waits to open that file, which keeps a pause open.
+///
+/// The volume must be on a tmpfs, whose files are copied only during the pause.
+struct Lease {
+    holder: Child,
+    /// Exists once a process waits for the lease.
+    waits: PathBuf,
+}
 
-    host.restart(&folder.join("shoal"))?;
-    Ok(folder.join("cp.hold"))
+impl Lease {
+    fn on(host: &Host) -> Result<Self> {
+        // 1024 is F_SETLEASE, and 1 is F_WRLCK.
+        let script = r#"open my $file, "<", "data/volumes/ledger/_data/middle" or die $!;
+            $SIG{IO} = sub { open my $mark, ">", "waits" };
+            select undef, undef, undef, 0.05 until fcntl $file, 1024, 1;
+            open my $mark, ">", "leased"; sleep 1 while 1"#;
+        shell(host, "rm -f leased waits")?;
+        let holder = Command::new("perl").args(["-e", script]).current_dir(&host.node.directory).spawn()?;
+        let lease = Self { holder, waits: host.node.directory.join("waits") };
+        until("the file is leased", || Ok(fs::metadata(host.node.directory.join("leased"))?))?;
+        Ok(lease)
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
+    }
 }
 
 /// Starts an export through `host`, and returns once the copy is waiting, with the writer paused.
-fn start_held_export(host: &Host, hold: &Path) -> Result<Child> {
-    let waits = hold.with_extension("waits");
-    fs::write(hold, "")?;
-    let _ = fs::remove_file(&waits);
-
+fn start_held_export(host: &Host, lease: &Lease) -> Result<Child> {
     // A test run in the background of a script inherits an ignored SIGINT.
     let mut export = Command::new("env");
     export.args(["--default-signal=INT", PROGRAM]);
     export.arg("--socket").arg(host.node.socket()).args(["volume", "export", "--pause", "ledger", "--output"]);
     let export = export.arg(host.node.directory.join("held.tar")).stderr(Stdio::null()).spawn()?;
-    until("the copy has started", || Ok(fs::metadata(&waits)?))?;
+    until("the copy has started", || Ok(fs::metadata(&lease.waits)?))?;
     Ok(export)
 }
 
@@ -102,19 +112,17 @@ fn kill_freezer(host: &Host) -> Result<()> {
 }
 
 pub(crate) fn paused_export_is_consistent(hosts: &mut Hosts) -> Result<()> {
-    let hold = install_slow_copy(&mut hosts.hosts[2])?;
-    hosts.ready()?;
     let [first, _, third] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
     start_writer(third, "--health-cmd : --health-interval 200ms --health-timeout 2s --health-retries 1")?;
     let tasks = hosts.settle("writer", 1)?;
 
-    wait_for_output(first, "shoal volume export -o live.tar ledger", &["may be inconsistent: use --pause"])?;
-    let printed = shell(first, "shoal volume export --pause -o ledger.tar ledger")?;
+    let printed = shell(first, "shoal volume export -o ledger.tar ledger")?;
     ensure!(printed.contains("Paused 1 task for") && printed.contains("to copy"), "{printed}");
     check_consistent(first, "ledger.tar", ".")?;
 
     // The pause outlasts the timeout of the health check, and a second writer tries to start.
-    let mut export = start_held_export(first, &hold)?;
+    let lease = Lease::on(third)?;
+    let mut export = start_held_export(first, &lease)?;
     let frozen_at = written(third)?;
     let late = "--name late --init --mount source=ledger,target=/ledger box:1 sh -c 'touch /ledger/late; sleep 1000'";
     shell(first, &format!("shoal service create --detach {late}"))?;
@@ -122,7 +130,7 @@ pub(crate) fn paused_export_is_consistent(hosts: &mut Hosts) -> Result<()> {
     std::thread::sleep(std::time::Duration::from_secs(3));
     ensure!(written(third)? == frozen_at, "the writer was not paused");
 
-    fs::remove_file(&hold)?;
+    drop(lease);
     ensure!(export.wait()?.success());
     check_consistent(first, "held.tar", ".")?;
     ensure!(!shell(first, "tar -tf held.tar")?.contains("late"), "a task started during the snapshot");
@@ -132,50 +140,53 @@ pub(crate) fn paused_export_is_consistent(hosts: &mut Hosts) -> Result<()> {
     first.ok("service rm late")?;
     wait_for_cleanup(third)?;
 
-    remove_writer(third)?;
-    hosts.hosts[2].restart(Path::new(PROGRAM))?;
-    hosts.ready()
+    remove_writer(third)
 }
 
 pub(crate) fn paused_tasks_always_resume(hosts: &mut Hosts) -> Result<()> {
-    let hold = install_slow_copy(&mut hosts.hosts[2])?;
-    hosts.ready()?;
     start_writer(&hosts.hosts[2], "")?;
     let tasks = hosts.settle("writer", 1)?;
     let [first, _, third] = &mut hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
 
     // The client is interrupted, on another node and on the volume's node.
     for client in [&*first, &*third] {
-        let mut export = start_held_export(client, &hold)?;
+        let lease = Lease::on(third)?;
+        let mut export = start_held_export(client, &lease)?;
         signal(i32::try_from(export.id())?, Signal::SIGINT)?;
         export.wait()?;
         wait_for_writes(third)?;
+        drop(lease);
         wait_for_cleanup(third)?;
     }
 
-    let limited = "shoal volume export --pause --pause-timeout 200ms -o held.tar ledger";
-    wait_for_output(first, limited, &["took longer than 200ms", "status 1"])?;
+    let lease = Lease::on(third)?;
+    let limited = "echo earlier > held.tar; shoal volume export -o held.tar ledger || cat held.tar";
+    wait_for_output(first, limited, &["took longer than 5s", "--pause-timeout", "earlier"])?;
     wait_for_writes(third)?;
+    drop(lease);
+    wait_for_cleanup(third)?;
 
     // The daemon is killed, and the task resumes before the next daemon starts.
-    let mut export = start_held_export(third, &hold)?;
+    let lease = Lease::on(third)?;
+    let mut export = start_held_export(third, &lease)?;
     third.signal(Signal::SIGKILL)?;
     third.ended()?;
     wait_for_writes(third)?;
     ensure!(!export.wait()?.success());
-    shell(third, "rm programs/cp.hold; ls data/volumes/.incoming/*")?;
+    drop(lease);
+    shell(third, "ls data/volumes/.incoming/*")?;
     third.up(&[])?;
     wait_for_cleanup(third)?;
 
     // The daemon is killed together with the process that would resume the task.
-    let mut export = start_held_export(third, &hold)?;
+    let lease = Lease::on(third)?;
+    let mut export = start_held_export(third, &lease)?;
     third.signal(Signal::SIGSTOP)?;
     kill_freezer(third)?;
     third.signal(Signal::SIGKILL)?;
     third.ended()?;
     ensure!(!export.wait()?.success());
-    fs::remove_file(&hold)?;
-    third.program = PROGRAM.into();
+    drop(lease);
     third.up(&[])?;
     wait_for_writes(third)?;
 
@@ -193,7 +204,7 @@ pub(crate) fn export_on_a_full_disk(hosts: &mut Hosts) -> Result<()> {
     ensure!(printed.trim() == (130 << 20).to_string(), "an idle volume needs no copy: {printed}");
 
     third.ok(&format!("service create --name user --mount source=large,target=/large {IDLE}"))?;
-    wait_for_output(third, "shoal volume export --pause -o large.tar large", &["temporary copy needs", "status 1"])?;
+    wait_for_output(third, "shoal volume export -o large.tar large", &["temporary copy needs", "status 1"])?;
     third.ok("service rm user")?;
     until("the volume is no longer in use", || third.ok("volume rm large")).map(drop)
 }
@@ -237,12 +248,11 @@ pub(crate) fn node_is_restored_from_its_backup(hosts: &mut Hosts) -> Result<()> 
     let before = shell(third, files)?;
 
     // Root in a container that has the socket must not get the keys.
-    let contained = "unshare --pid --fork shoal node backup --pause -o node.tar";
+    let contained = "unshare --pid --fork shoal node backup -o node.tar";
     wait_for_output(third, contained, &["only root on the node's own host", "status 1"])?;
-    wait_for_output(third, "shoal node backup -o node.tar", &["add --pause", "status 1"])?;
 
-    shell(third, "umask 022; shoal node backup --pause --images -o node.tar")?;
-    shell(third, "umask 022; { shoal node backup --pause 2> /dev/null; } > redirected.tar")?;
+    shell(third, "umask 022; shoal node backup --images -o node.tar")?;
+    shell(third, "umask 022; { shoal node backup 2> /dev/null; } > redirected.tar")?;
     ensure!(shell(third, "stat -c %a node.tar redirected.tar")? == "600\n600\n");
     check_consistent(third, "node.tar", "volumes/ledger/_data")?;
 

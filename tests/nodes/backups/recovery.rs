@@ -29,11 +29,11 @@ fn assert_prints(printed: &str, parts: &[&str]) -> Result<()> {
 fn pause_that_was_too_short_is_not_repeated(site: &mut Site) -> Result<()> {
     site.install_restic(WORKER)?;
     site.run(&format!("{ADD_TARGET} offsite $STORAGE"))?;
-    site.fails(MANAGER, "shoal backup schedule --cron @never --pause --pause-timeout 1ms data", "took longer")?;
+    site.fails(MANAGER, "shoal backup schedule --cron @never --pause-timeout 1ms data", "took longer")?;
 
     let list = site.hosts.hosts[MANAGER].get("/shoal/backups")?;
     ensure!(list["schedules"][0]["state"] == "failed" && list["schedules"][0]["next_ms"].is_null(), "{list}");
-    site.run("shoal backup schedule --pause --pause-timeout 1m data").map(drop)
+    site.run("shoal backup schedule --pause-timeout 1m data").map(drop)
 }
 
 fn removed_service_returns_without_a_second_writer(site: &mut Site) -> Result<()> {
@@ -72,7 +72,7 @@ fn removed_service_returns_without_a_second_writer(site: &mut Site) -> Result<()
 fn new_slot_gets_the_schedule(site: &mut Site) -> Result<()> {
     site.run(&format!(
         "{CREATE} --name nodes --mount 'source=slot-{{{{.Task.Slot}}}},target=/data' 127.0.0.1:9/box:1
-        shoal backup schedule --detach --cron @never --pause slot-1
+        shoal backup schedule --detach --cron @never slot-1
         shoal service scale nodes=2"
     ))?;
     site.shows(SCHEDULES, "slot-2>offsite:ok")?;
@@ -86,7 +86,7 @@ fn drill_leaves_production_alone(site: &mut Site) -> Result<()> {
         {CREATE} --name uploader --mount source=uploads,target=/data 127.0.0.1:9/box:1
         shoal update --autolock --cert-expiry 720h
         {ADD_TARGET} office $STORAGE/office
-        shoal backup schedule --target office --cron @never --pause --cluster data
+        shoal backup schedule --target office --cron @never --cluster data
         shoal backup run --target offsite data; shoal backup run --target offsite --cluster"
     ))?;
 

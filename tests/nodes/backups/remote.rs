@@ -22,7 +22,7 @@ pub(super) fn dashboard_shows_a_lost_server() -> Result<()> {
 
     site.run(&format!(
         "echo right | shoal backup target add --password-file - remote rest:http://ada:{PASSWORD}@{address}/
-        shoal backup schedule --cron @never --pause data"
+        shoal backup schedule --cron @never data"
     ))?;
     site.hosts.hosts[MANAGER].dashboard_shows("volumes?q=data", &["to remote", "Up to date"])?;
 

@@ -29,7 +29,17 @@ pub(super) struct Site {
 impl Site {
     /// The service `db` mounts the volume `data` on the worker, which has no restic yet.
     pub(super) fn create() -> Result<Self> {
+        Self::on_hosts(Hosts::create(Path::new(PROGRAM))?)
+    }
+
+    /// Like [`Self::create`], but each host has its own `/srv`.
+    pub(super) fn with_host_paths() -> Result<Self> {
         let mut hosts = Hosts::create(Path::new(PROGRAM))?;
+        hosts.separate_disks()?;
+        Self::on_hosts(hosts)
+    }
+
+    fn on_hosts(mut hosts: Hosts) -> Result<Self> {
         if hosts.hosts[MANAGER].shell("restic version").is_err() {
             return skip("restic is not installed");
         }

@@ -17,7 +17,7 @@ pub(super) const STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     absent_and_unscheduled_targets_count,
 ];
 
-const SCHEDULE: &str = "shoal backup schedule --cron @never --pause --keep-all";
+const SCHEDULE: &str = "shoal backup schedule --cron @never --keep-all";
 
 fn pauses(site: &Site) -> Result<usize> {
     Ok(site.hosts.hosts[WORKER].log().matches("paused tasks for a snapshot").count())

@@ -105,7 +105,7 @@ fn settings_without_effect_warn(engines: &mut Engines) -> Result<()> {
         (&format!("{update} --env-rm STAGE --env-rm STAEG"), "matches nothing"),
         ("shoal node update --label-rm missing self", "matches no label"),
         (&format!("mkdir bad; echo . >bad/config.json; DOCKER_CONFIG=bad {update} --image box:1"), "without your"),
-        ("shoal volume create kept >/dev/null; shoal node backup --pause -o node.tar", "kept"),
+        ("shoal volume create kept >/dev/null; shoal node backup -o node.tar", "kept"),
     ] {
         warns(engines, script, expected)?;
     }

@@ -126,8 +126,7 @@ fn local_volume_is_not_a_copy(engines: &mut Engines) -> Result<()> {
 fn export_pauses_and_import_refuses(engines: &mut Engines) -> Result<()> {
     let worker = &engines.host(WORKER).node.name;
     engines.sh(WORKER, "docker run -d --name writer -v diary:/a box:1; docker exec writer touch /a/old")?;
-    let report =
-        engines.sh(MANAGER, &format!("shoal volume export --node {worker} --pause -o diary.tar diary 2>&1"))?;
+    let report = engines.sh(MANAGER, &format!("shoal volume export --node {worker} -o diary.tar diary 2>&1"))?;
     ensure!(report.contains("Paused 1 "), "{report}");
 
     let import = format!("shoal volume import --node {worker} --force diary diary.tar");

@@ -37,7 +37,8 @@ pub(super) fn run_during_fault(world: &mut World) -> Result<()> {
     let reachable = world.machines.reachable_from(world.operator);
     let is_node_missing = reachable.len() < world.machines.members();
     if is_node_missing && world.storage.is_readable() && world.managers.iter().all(|node| reachable.contains(node)) {
-        world.require_if(false, "shoal backup run --cluster", Request::BackUpWithoutWorkers)?;
+        let line = world.line_to_back_up_state()?;
+        world.require_if(false, line, Request::BackUpWithoutWorkers)?;
     }
     Ok(())
 }

@@ -70,8 +70,8 @@ pub(super) fn install_application(world: &mut World, prepare_fault: Step) -> Res
     world.require(&receiver::add_line(), Request::Other)?;
     world.write_row()?;
     world.add_backup_targets()?;
-    schedule_backups(world)?;
     writers::wait_for_claim(world);
+    schedule_backups(world)?;
     world.wait_for_agreement(FIRST);
 
     prepare_fault(world)?;
@@ -118,10 +118,14 @@ fn schedule_backups(world: &mut World) -> Result<()> {
     let hours = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
     let cron = format!("'0 {} * * *'", (hours + 12) % 24);
     for (index, target) in TARGETS.into_iter().enumerate() {
-        let options = format!("--target {target} --cron {cron} --keep-last {BACKUPS_KEPT} --pause");
+        let schedule = format!("shoal backup schedule --target {target} --keep-last {BACKUPS_KEPT} --pause");
         // The rows count as backed up once all targets have them.
         let request = if index + 1 == TARGETS.len() { Request::BackUpRows } else { Request::Other };
-        world.require(&format!("shoal backup schedule {options} --cluster {VOLUME}"), request)?;
+        world.require(&format!("{schedule} --cron {cron} {VOLUME}"), request)?;
+
+        // The checker has to know which state was saved last, so only commands back up the state.
+        let exclusion = writers::exclusion(world)?;
+        world.require(&format!("{schedule} --cron @never --cluster {exclusion}"), Request::Other)?;
     }
     Ok(())
 }

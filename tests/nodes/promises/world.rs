@@ -225,7 +225,14 @@ impl World {
     }
 
     pub(super) fn back_up_cluster(&mut self) -> Result<()> {
-        self.require_if(self.is_well(), "shoal backup run --cluster", Request::BackUpCluster).map(drop)
+        let line = self.line_to_back_up_state()?;
+        self.require_if(self.is_well(), line, Request::BackUpCluster).map(drop)
+    }
+
+    /// The previous release has no option for this, because it never includes the volumes.
+    pub(super) fn line_to_back_up_state(&mut self) -> Result<&'static str> {
+        let is_current = self.terminal()?.program == self.program;
+        Ok(if is_current { "shoal backup run --cluster --state-only" } else { "shoal backup run --cluster" })
     }
 
     /// Records the rows in each listed backup. It reads them with restic, as the guide describes.

@@ -36,6 +36,14 @@ pub(super) fn wait_for_claim(world: &World) {
     }
 }
 
+/// Returns the option that leaves the image's volume on the last node without a backup.
+pub(super) fn exclusion(world: &World) -> Result<String> {
+    if !world.has_writers_on_last {
+        return Ok(String::new());
+    }
+    Ok(format!("--exclude {}", listed_name(world, Role::Anonymous)?))
+}
+
 /// Copies the host directory from the last machine to the first, which shoal never does, and sends its writer after
 /// it.
 pub(super) fn move_directory(world: &mut World) -> Result<()> {
