@@ -1,26 +1,18 @@
-# Adds a nightly backup to stack.yml:
-#   shoal stack deploy -c stack.yml -c backup.yml shop
-version: "3.9"
-
 services:
-  backup:
-    image: backup.test/tools:1
-    command: [back-up]
-    secrets: [db_password, restic_password]
-    volumes:
-      - uploads:/uploads:ro
-      - ${BACKUP_DIRECTORY:?set it to the directory of the restic repository}:/repository
+  dump:
+    image: backup.test/db:1
+    command:
+      - sh
+      - -ec
+      - |
+        PGPASSWORD=$$(cat /run/secrets/db_password) pg_dump --format custom --file /dumps/new
+        mv /dumps/new /dumps/last
+    environment: { PGHOST: db, PGUSER: shop }
+    secrets: [db_password]
+    volumes: ["dumps:/dumps"]
     deploy:
       mode: replicated-job
-      labels:
-        shoal.schedule: "30 2 * * *"
-        shoal.schedule.timezone: UTC
-        shoal.schedule.overlap: skip
-      restart_policy:
-        condition: on-failure
-        delay: 1m
-        max_attempts: 3
+      labels: { shoal.schedule: "0 2 * * *" }
 
-secrets:
-  restic_password:
-    external: true
+volumes:
+  dumps:

@@ -1,6 +1,4 @@
-# An application with two kinds of data: a database, and a volume of files. See README.md.
-version: "3.9"
-
+# A PostgreSQL database. See README.md.
 services:
   db:
     image: backup.test/db:1
@@ -13,16 +11,8 @@ services:
       start_period: 2m
       start_interval: 1s
 
-  files:
-    image: backup.test/tools:1
-    command: [busybox, httpd, -f, -p, "8000", -h, /uploads]
-    init: true
-    volumes:
-      - uploads:/uploads
-
 volumes:
   data:
-  uploads:
 
 secrets:
   db_password:
