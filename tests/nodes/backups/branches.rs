@@ -44,6 +44,7 @@ fn quotes_are_no_part_of_the_password(site: &mut Site) -> Result<()> {
 
 fn only_a_missing_repository_has_nothing_to_remove(site: &mut Site) -> Result<()> {
     const DRY_RUN: &str = "shoal backup schedule --dry-run data";
+    site.install_restic(WORKER)?;
     let printed = site.run(DRY_RUN)?;
     ensure!(printed.contains("0 backup(s) to remove") && !printed.contains("cannot tell"), "{printed}");
     site.fails(MANAGER, &format!("{DRY_RUN} --cron '2 30 * * *'"), "hour")?;
@@ -55,7 +56,6 @@ fn only_a_missing_repository_has_nothing_to_remove(site: &mut Site) -> Result<()
 }
 
 fn backup_from_the_future_expires(site: &mut Site) -> Result<()> {
-    site.install_restic(WORKER)?;
     site.set_fault(WORKER, "future")?;
     site.shows("shoal backup schedule --cron @never --keep-last 1 data", "replace the default")?;
     let future = site.snapshots()?;

@@ -27,7 +27,7 @@ fn wrong_argument_changes_nothing(site: &mut Site) -> Result<()> {
     ensure!(site.run(ADD_TARGET)?.contains("\"RESTIC_HOST\" is ignored"));
     site.fails(MANAGER, "shoal backup schedule data typo", "no volume typo")?;
     site.fails(MANAGER, "shoal backup schedule --stack typo data", "stack typo")?;
-    ensure!(site.run(&format!("{SCHEDULES}; ls $STORAGE"))?.trim().is_empty());
+    ensure!(site.run(&format!("{SCHEDULES}; ls $STORAGE"))?.trim() == "cluster");
     Ok(())
 }
 
