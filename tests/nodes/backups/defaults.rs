@@ -87,7 +87,7 @@ fn new_cluster_has_all_data_or_waits(site: &mut Site) -> Result<()> {
     let read = "shoal exec shop_db cat /data/version; shoal exec named cat /data/version; shoal access ls --quiet";
     ensure!(site.on(SPARE, read)? == "orders\nnamed");
 
-    site.on(SPARE, "! shoal service ps unnamed | grep Running")?;
+    site.on(SPARE, "shoal service ps --no-trunc unnamed | grep 'Pending.*waits for host path /srv/unnamed'")?;
     fs::write(site.hosts.hosts[SPARE].srv("unnamed").join("version"), "copied")?;
     site.on(SPARE, place)?;
     until("the service has its files", || site.on(SPARE, "shoal exec unnamed cat /data/version | grep copied"))
