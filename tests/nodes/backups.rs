@@ -36,6 +36,7 @@ pub(crate) fn tests() -> Vec<harness::Trial> {
         harness::trial("backups_survive_faults_and_restore_a_cluster", || run_steps(STEPS)),
         harness::trial("two_commands_protect_a_changing_cluster", || run_on(Site::with_host_paths()?, defaults::STEPS)),
         harness::trial("schedule_of_the_cluster_manages_its_volumes", || run_steps(defaults::LATER_STEPS)),
+        harness::trial("directories_of_two_machines_never_meet", defaults::directories_of_two_machines_never_meet),
         harness::trial("no_copy_is_torn", instants::no_copy_is_torn),
         harness::trial("managers_create_one_repository", storage::managers_create_one_repository),
         harness::trial("restore_watches_a_compressing_disk", storage::restore_watches_a_compressing_disk),

@@ -70,8 +70,8 @@ pub enum VolumeCommand {
     },
     /// Export the contents of a volume on any node as a tar archive.
     ///
-    /// The archive shows the volume at one instant. Tasks that write to the volume are paused while its node copies the
-    /// files that have changed in the last seconds.
+    /// The archive shows the volume at one instant. Tasks that write to the volume are paused while its node copies
+    /// the files that have changed in the last seconds.
     #[command(after_help = examples::VOLUME_EXPORT)]
     Export(archive::ExportArgs),
     /// Import the contents of a volume from a tar archive, which can be gzipped.

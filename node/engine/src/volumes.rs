@@ -120,6 +120,9 @@ pub type Marks = BTreeMap<String, BackupMark>;
 /// The key of the mark for the backups of earlier releases. No target has this name.
 pub const UNMARKED: &str = "(unmarked)";
 
+/// The key of the mark that names the branch of contents which an operator has imported. No target has this name.
+pub const IMPORTED: &str = "(imported)";
+
 /// Returns the marks of a volume that only earlier releases have backed up. Its contents descend from the backups that
 /// were made since it was assigned to a node for the `moves`th time.
 pub fn first_marks(moves: u64) -> Marks {

@@ -40,8 +40,11 @@ fn cluster_covers_volumes_and_names_host_directories(site: &mut Site) -> Result<
             "{CREATE} --name {name} --mount type=bind,source=/srv/{name},target=/data 127.0.0.1:9/box:1"
         ))?;
     }
-    // The new machine has an empty directory at that path.
-    fs::create_dir(site.hosts.hosts[SPARE].srv("unnamed"))?;
+    // The new machine has directories at these paths, but not the data.
+    for name in ["named", "unnamed"] {
+        fs::create_dir(site.hosts.hosts[SPARE].srv(name))?;
+    }
+    fs::write(site.hosts.hosts[SPARE].srv("named").join(".gitkeep"), "")?;
 
     let printed = site.run(
         "shoal access add leaver --role read; shoal volume create cache
@@ -80,10 +83,16 @@ fn new_cluster_has_all_data_or_waits(site: &mut Site) -> Result<()> {
     site.hosts.hosts[SPARE].up(&[])?;
     until("the new cluster is ready", || site.on(SPARE, ADD_TARGET))?;
 
-    let printed = site.on(SPARE, "shoal backup restore --cluster --drill --timeout 90s")?;
+    let restore = "shoal backup restore --cluster --drill --empty-volumes --timeout 90s";
     let place = "shoal volume place --force unnamed.1.host.srv.unnamed node3";
-    ensure!(printed.contains(place), "{printed}");
+    let printed = site.on(SPARE, &format!("! {restore}"))?;
+    ensure!(printed.contains("/srv/named is not empty") && printed.contains(place), "{printed}");
+    site.on(SPARE, "shoal service ps named | grep Pending")?;
+    fs::remove_file(site.hosts.hosts[SPARE].srv("named").join(".gitkeep"))?;
+
+    site.on(SPARE, restore)?;
     site.has(SPARE, "data", "first")?;
+    until("the service has started", || site.on(SPARE, "shoal exec named sh -c :"))?;
     let read = "shoal exec shop_db cat /data/version; shoal exec named cat /data/version; shoal access ls --quiet";
     ensure!(site.on(SPARE, read)? == "orders\nnamed");
 
@@ -97,7 +106,9 @@ fn new_cluster_has_all_data_or_waits(site: &mut Site) -> Result<()> {
 pub(super) const LATER_STEPS: &[(&str, harness::Test<Site>)] = named_by_function![
     volumes_follow_the_schedule_of_the_cluster,
     volume_without_a_repository_fails_the_backup,
+    import_continues_the_backups,
     removed_service_is_found_in_an_earlier_backup,
+    excluded_volume_is_not_restored_from_an_old_backup,
 ];
 
 fn volumes_follow_the_schedule_of_the_cluster(site: &mut Site) -> Result<()> {
@@ -125,12 +136,53 @@ fn volume_without_a_repository_fails_the_backup(site: &mut Site) -> Result<()> {
     site.shows(SCHEDULES, "copy:ok")
 }
 
+fn import_continues_the_backups(site: &mut Site) -> Result<()> {
+    let printed = site.run(
+        "mkdir old; echo imported > old/version; tar -C old -cf old.tar .; shoal volume import --force own old.tar
+        shoal backup run own; shoal backup restore --name check --node node1 own; cat data/volumes/check/_data/version
+        shoal volume rm check",
+    )?;
+    ensure!(printed.contains("\nimported\n") && !printed.contains("branches"), "{printed}");
+    Ok(())
+}
+
 fn removed_service_is_found_in_an_earlier_backup(site: &mut Site) -> Result<()> {
     site.run("shoal service rm db; shoal backup run --cluster --state-only")?;
     site.run("shoal backup restore --cluster --service db --timeout 90s")?;
-    site.shows("shoal exec db cat /data/version", "second")?;
+    site.shows("shoal exec db cat /data/version", "second")
+}
 
-    site.run("shoal backup unschedule --cluster")?;
+fn excluded_volume_is_not_restored_from_an_old_backup(site: &mut Site) -> Result<()> {
+    site.run(
+        "shoal backup schedule --pause data; shoal backup schedule --cluster --exclude data
+        shoal backup run --cluster --state-only; shoal backup unschedule --cluster",
+    )?;
     ensure!(site.run(SCHEDULES)? == "own:ok\n");
-    Ok(())
+
+    site.hosts.hosts[SPARE].up(&[])?;
+    until("the new cluster is ready", || site.on(SPARE, ADD_TARGET))?;
+    site.fails(SPARE, "shoal backup restore --cluster --drill --dry-run", "it was excluded from backups")
+}
+
+pub(super) fn directories_of_two_machines_never_meet() -> Result<()> {
+    let site = &mut Site::with_host_paths()?;
+    site.install_restic(WORKER)?;
+    for (host, name) in [(MANAGER, "first"), (WORKER, "second")] {
+        let directory = site.hosts.hosts[host].srv("db");
+        fs::create_dir(&directory)?;
+        fs::write(directory.join("version"), name)?;
+        site.run(&format!(
+            "shoal node update --label-add {name}=yes node{}
+            {CREATE} --name {name} --constraint node.labels.{name}==yes --mount type=bind,source=/srv/db,target=/data \
+                127.0.0.1:9/box:1",
+            host + 1
+        ))?;
+    }
+    site.run(&format!("{ADD_TARGET}; shoal backup schedule --cron @never --cluster second.1.host.srv.db"))?;
+
+    site.hosts.hosts[SPARE].up(&[])?;
+    until("the new cluster is ready", || site.on(SPARE, ADD_TARGET))?;
+    let printed = site.on(SPARE, "shoal backup restore --cluster --drill --empty-volumes --timeout 90s")?;
+    ensure!(printed.contains("/srv/db belongs to second.1.host.srv.db"), "{printed}");
+    site.on(SPARE, "shoal exec second cat /data/version | grep second; shoal service ps first | grep Pending").map(drop)
 }

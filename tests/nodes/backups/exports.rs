@@ -60,7 +60,7 @@ fn check_consistent(host: &Host, archive: &str, folder: &str) -> Result<()> {
     Ok(())
 }
 
-/// Has a lease on a file of the volume until it is dropped. The copy waits to open that file, which keeps a pause open.
+/// A lease on a file of the volume. The copy waits to open that file, which keeps a pause open.
 ///
 /// The volume must be on a tmpfs, whose files are copied only during the pause.
 struct Lease {

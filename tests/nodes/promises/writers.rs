@@ -63,6 +63,16 @@ pub(super) fn move_directory(world: &mut World) -> Result<()> {
     Ok(())
 }
 
+/// Lets the writer of the host directory start in a restored cluster. A backup in the previous format has no home.
+pub(super) fn accept_empty_directory(world: &mut World) -> Result<()> {
+    let home = listed_name(world, Role::Directory)?;
+    if world.terminal()?.ask("shoal volume ls --cluster --quiet")?.lines().any(|name| name == home) {
+        let node = world.machines.name(world.operator);
+        world.require(&format!("shoal volume place --force {home} {node}"), Request::Other)?;
+    }
+    Ok(())
+}
+
 /// Gives up the data that was on the removed machine. Until then, its writers must wait.
 pub(super) fn give_up_data(world: &mut World) -> Result<()> {
     for role in Role::WITHOUT_BACKUP {

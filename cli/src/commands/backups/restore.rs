@@ -29,7 +29,7 @@ pub struct RestoreArgs {
     /// Replace the volume's data, even though it may be newer than the backup.
     #[arg(short, long)]
     force: bool,
-    /// With --cluster, also start the services whose volumes or host directories have no backup.
+    /// With --cluster, also create the services whose volumes have no backup.
     #[arg(long, conflicts_with = "volume")]
     empty_volumes: bool,
     /// With --cluster, test a restore on spare machines: leave out backup schedules, alert receivers, shares, plugin

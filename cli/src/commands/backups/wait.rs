@@ -22,7 +22,7 @@ pub(super) fn requested(changed: Changed, output: &mut Output) -> Vec<ShownSched
     changed.schedules
 }
 
-/// A backup of the cluster's state also schedules new volumes, so this waits for the schedules that `before` lacks too.
+/// A backup of the cluster's state schedules new volumes, so this also waits for the schedules that `before` lacks.
 pub(super) async fn for_runs(
     mut waiting: Vec<ShownSchedule>,
     before: &BackupList,

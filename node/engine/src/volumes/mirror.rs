@@ -109,7 +109,11 @@ impl Mirror {
     pub(super) fn prepare(&mut self) -> io::Result<()> {
         for _ in 0..PASSES_MAX {
             let started = Instant::now();
-            let pass = self.copy_settled()?;
+            let pass = match self.copy_settled() {
+                // An anonymous volume can be removed with its container at any time.
+                Err(error) if tree::is_replaced(&error) => break,
+                pass => pass?,
+            };
             if pass.copied_bytes > UNSYNCED_BYTES_MAX {
                 file::sync_file_system(&self.pool)?;
             }

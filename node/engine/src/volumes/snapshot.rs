@@ -67,7 +67,8 @@ pub(crate) struct Snapshot {
 struct Writers {
     /// The runtimes of the tasks and of the standalone containers, each with the IDs of its writers.
     containers: Vec<(Runtime, Vec<String>)>,
-    /// The directories that are copied during the pause. A host directory is never read in place, so it is always here.
+    /// The directories that are copied during the pause. They include all host directories, which are never read in
+    /// place.
     directories: BTreeMap<VolumeName, PathBuf>,
 }
 
@@ -87,10 +88,15 @@ pub(crate) async fn take(
 
     // Tasks can still start and stop during these passes, which may take hours.
     let mut mirrors = Mirrors::new();
-    copier.add(&mut mirrors, &Writers::find(runtime, volumes, subjects)?.directories).await?;
+    let busy = Writers::find(runtime, volumes, subjects)?.directories;
+    let mut all = busy.clone();
+    all.extend(subjects.volumes.iter().map(|name| (name.clone(), volumes.path(name.as_str()))));
+    // If the disk has no room for all of them, the idle volumes get what is left after the pause.
+    if all == busy || copier.add(&mut mirrors, &all).await.is_err() {
+        copier.add(&mut mirrors, &busy).await?;
+    }
     let mut mirrors = each(mirrors, Mirror::prepare).await?;
-    if subjects.volumes.iter().any(|name| mirrors.contains_key(name) && staging.can_clone(&volumes.path(name.as_str())))
-    {
+    if subjects.volumes.iter().any(|name| busy.contains_key(name) && staging.can_clone(&volumes.path(name.as_str()))) {
         // Cloning a file first writes its dirty pages to disk. Most of that can be done before the pause.
         let directory = staging.directory().to_owned();
         spawn_blocking(move || shoal_sys::file::sync_file_system(&directory)).await??;
@@ -108,6 +114,7 @@ pub(crate) async fn take(
     mirrors.retain(|name, _| !is_gone(name));
     let writers = Writers::find(runtime, volumes, subjects)?;
     copier.add(&mut mirrors, &writers.directories).await?;
+    let mut idle: Mirrors = mirrors.extract_if(.., |name, _| !writers.directories.contains_key(name)).collect();
 
     let reflink = subjects.volumes.iter().all(|name| staging.can_clone(&volumes.path(name.as_str())));
     let mut report = SnapshotReport { consistent: true, reflink, ..SnapshotReport::default() };
@@ -125,7 +132,8 @@ pub(crate) async fn take(
 
     let mut in_place = BTreeMap::new();
     for (name, gate) in closed {
-        if let Err(error) = copier.copy_idle(volumes, &name).await {
+        let prepared = idle.remove_entry(&name).into_iter().collect();
+        if let Err(error) = copier.copy_idle(volumes, &name, prepared).await {
             tracing::info!(volume = %name, %error, "exporting a volume in place; its tasks cannot start meanwhile");
             staging.discard(&name).await?;
             in_place.insert(name, gate);
@@ -163,8 +171,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    async fn copy_idle(&self, volumes: &Volumes, name: &VolumeName) -> anyhow::Result<()> {
-        let mut mirrors = Mirrors::new();
+    /// `mirrors` has the mirror of the volume, if one was prepared.
+    async fn copy_idle(&self, volumes: &Volumes, name: &VolumeName, mut mirrors: Mirrors) -> anyhow::Result<()> {
         self.add(&mut mirrors, &[(name.clone(), volumes.path(name.as_str()))].into()).await?;
         self.assemble(volumes, each(mirrors, Mirror::complete).await?).await
     }

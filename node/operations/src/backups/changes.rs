@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use shoal_api::timestamp::now_ms;
 use shoal_cluster::Views;
-use shoal_cluster::intent::model::backups::{BackupResult, BackupSchedule};
+use shoal_cluster::intent::model::backups::{BackupResult, BackupSchedule, BackupSpec};
 use shoal_cluster::intent::model::schedule::Schedule;
 
 use super::{coverage, state};
@@ -20,11 +20,14 @@ const DELAY_MAX: Duration = Duration::from_mins(2);
 const SPACING_FACTOR: u32 = 10;
 const SPACING_MAX: Duration = Duration::from_mins(5);
 
-/// Returns the schedules that save each change. A schedule without times runs only when an operator asks for it.
+/// A schedule without times runs only when an operator asks for it.
+pub(super) fn has_times(spec: &BackupSpec) -> bool {
+    Schedule::parse(&spec.cron, spec.timezone.as_deref()).is_ok_and(|ticks| ticks.next_after(now_ms()).is_some())
+}
+
+/// Returns the schedules that save each change.
 pub(super) fn followers(views: &Views) -> impl Iterator<Item = &BackupSchedule> {
-    coverage::schedules_of_cluster(views).filter(|BackupSchedule { spec, .. }| {
-        Schedule::parse(&spec.cron, spec.timezone.as_deref()).is_ok_and(|ticks| ticks.next_after(now_ms()).is_some())
-    })
+    coverage::schedules_of_cluster(views).filter(|schedule| has_times(&schedule.spec))
 }
 
 /// Returns `true` if the cluster has backups of its state, but a change does not reach all of them by itself.

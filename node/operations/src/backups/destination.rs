@@ -14,7 +14,7 @@ use shoal_engine::tasks::{StorageRequest, VolumeRequest};
 use shoal_engine::volumes::exchange::ImportGroup;
 use shoal_engine::volumes::host_directory::HostDirectory;
 use shoal_engine::volumes::inventory::{Inventory, InventoryRequest, StoredCopy};
-use shoal_engine::volumes::{Marks, UNMARKED, users};
+use shoal_engine::volumes::{IMPORTED, Marks, UNMARKED, users};
 use shoal_sys::random::random;
 
 use super::catalog::Backup;
@@ -334,6 +334,7 @@ impl Replacement {
         let restored = &found.backup;
         let mut marks = saved.clone();
         marks.remove(UNMARKED);
+        marks.remove(IMPORTED);
 
         let mut continuations = Vec::new();
         for opened in &history.opened {

@@ -14,6 +14,7 @@ use tokio::sync::OwnedRwLockReadGuard;
 
 use super::capture::{Captured, Ticket, pause_max_of};
 use super::catalog::{Catalog, Origin, Position, short};
+use super::choice::Choice;
 use super::lineage::{self, Memory};
 use super::repository::Contents;
 use super::restic::Restic;
@@ -150,6 +151,7 @@ impl Run {
         } else {
             self.restic.catalog().await?
         };
+        let catalog = self.choose_imported(catalog, &saved.id, source.as_ref()).await?;
         let backup = catalog.find(&saved.id).context("the repository has lost the new backup")?;
         findings::record_branches(&self.node, self.result.schedule, &catalog).await;
 
@@ -159,6 +161,22 @@ impl Run {
             self.result.cleanup_failure = Some(failure(&self.node, previous.as_ref(), &error));
         }
         Ok(BackupSuccess { snapshot, started_ms: self.result.started_ms, bytes: saved.bytes, paused_ms })
+    }
+
+    /// Chooses the branch that imported contents have just started. The operator has decided that with the import,
+    /// unless another cluster uses the repository too.
+    async fn choose_imported(&self, catalog: Catalog, id: &str, source: Option<&Source>) -> anyhow::Result<Catalog> {
+        let Ok(backup) = catalog.find(id) else { return Ok(catalog) };
+        let is_first =
+            backup.mark().number == 1 && source.and_then(Source::imported_branch) == Some(&backup.mark().branch);
+        let open = catalog.open_tips();
+        let is_own = open.iter().all(|tip| tip.origin.cluster == self.origin.cluster);
+        if !is_first || !is_own || open.len() < 2 || catalog.check_complete().is_err() {
+            return Ok(catalog);
+        }
+
+        self.restic.save_choice(&Choice::new(&catalog, backup, None)).await?;
+        self.restic.catalog().await
     }
 
     /// Remembers which state this run tries to save. It comes before the capture, so that no change is missed.
@@ -174,7 +192,10 @@ impl Run {
     async fn capture(&mut self, catalog: &Catalog, ticket: Ticket) -> anyhow::Result<(Position, Captured)> {
         let source = self.source().await?;
         let mut position = match &source {
-            Some(source) => self.position(&source.memory(), catalog, lineage::random_name())?,
+            Some(source) => {
+                let fresh = source.imported_branch().cloned().unwrap_or_else(lineage::random_name);
+                self.position(&source.memory(), catalog, fresh)?
+            }
             None => {
                 let fresh = lineage::first_branch(&self.origin.cluster);
                 self.position(&self.memory_of_state.clone(), catalog, fresh)?

@@ -5,12 +5,15 @@ use shoal_api::backups::{AddSchedule, AddTarget, Changed, Selection, subject};
 use shoal_api::snapshot::PAUSE_MAX;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::now_ms;
-use shoal_cluster::intent::model::backups::{BackupSchedule, BackupSpec, FORMAT_WITH_COVERAGE, VolumeCoverage};
+use shoal_cluster::intent::model::backups::{
+    BackupMark, BackupSchedule, BackupSpec, FORMAT_WITH_COVERAGE, VolumeCoverage,
+};
 use shoal_cluster::intent::model::schedule::Schedule;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_engine::driver::commands::Applied;
+use shoal_engine::volumes::IMPORTED;
 use shoal_engine::volumes::inventory::{InventoryRequest, find_restic};
 
 use super::destination::{OWN_MOUNT, copy_on};
@@ -19,10 +22,10 @@ use super::restic::{INSTALL, Restic};
 use super::stored::{QUOTED_PASSWORD, VERBATIM_VALUES};
 use super::target::{Connection, Prepared, Target};
 use super::turn::Turn;
-use super::{BackupAccess, changes, coverage, slots, summary};
+use super::{BackupAccess, changes, coverage, lineage, slots, summary};
 use crate::cluster::ClusterAccess;
 use crate::describe::names::node_name;
-use crate::volumes::{anonymous, inventories};
+use crate::volumes::{anonymous, inventories, transfer};
 
 const KEEP_PASSWORD: &str = "keep the password outside the cluster, or you cannot restore";
 /// The shortest time between two verifications.
@@ -201,6 +204,13 @@ pub async fn add_schedule(node: &BackupAccess, request: AddSchedule) -> anyhow::
     drop(turn);
 
     if !is_of_volume {
+        for BackupSchedule { id, spec, .. } in views.backups.schedules.iter() {
+            if spec.target == target.name
+                && spec.volume.as_ref().is_some_and(|name| exclude.contains(&name.to_string()))
+            {
+                applied = cluster.apply(Command::Backup(BackupCommand::RemoveSchedule(*id))).await?;
+            }
+        }
         coverage::update(cluster, &target.name).await?;
     } else if current.is_none() {
         if changes::are_left_out(&views) {
@@ -257,6 +267,21 @@ pub async fn remove_schedules(cluster: &ClusterAccess, selection: &Selection) ->
         }
     }
     apply_all(cluster, selection, commands).await
+}
+
+/// Lets the backups of a volume continue with the contents that an operator has just imported on the node `at`.
+pub async fn accept_import(cluster: &ClusterAccess, name: &VolumeName, at: NodeId) -> anyhow::Result<()> {
+    let views = cluster.views();
+    if views.volumes.get(name) != Some(&at) || views.backups.targets.is_empty() {
+        return Ok(());
+    }
+
+    let mark = BackupMark { branch: lineage::random_name(), ..BackupMark::default() };
+    transfer::mark(cluster, at, name, [(IMPORTED.to_owned(), mark)].into()).await?;
+    for schedule in summary::schedules_of(&views, name).filter(|schedule| changes::has_times(&schedule.spec)) {
+        cluster.apply(Command::Backup(BackupCommand::Run(schedule.id))).await?;
+    }
+    Ok(())
 }
 
 /// Requests a backup from each selected schedule.

@@ -30,11 +30,11 @@ use self::encoding::{Encoded, Secret};
 use self::homes::SavedHome;
 use self::nodes::SavedNode;
 use self::settings::Settings;
-use super::BackupAccess;
 use super::images::{self, SavedImage};
 use super::repository::Contents;
 use super::summary::last_of_volume;
 use super::target::Target;
+use super::{BackupAccess, changes};
 use crate::cluster::ClusterAccess;
 use crate::describe::attempts;
 use crate::describe::names::node_name;
@@ -56,6 +56,8 @@ struct State {
     settings: Settings,
     targets: Vec<Target>,
     schedules: Vec<Encoded<BackupSchedule>>,
+    /// Whether later changes would have started another backup.
+    follows_changes: bool,
     /// The backups in all targets that this state includes, as in the manifest of a volume.
     marks: Marks,
 }
@@ -134,6 +136,7 @@ pub(super) fn digest(cluster: &ClusterAccess, views: &Views) -> Option<[u8; 16]>
 impl State {
     fn of(cluster: &ClusterAccess, views: &Views) -> anyhow::Result<Self> {
         let mut state = Self::outline(cluster, views)?;
+        state.follows_changes = !changes::are_left_out(views);
         state.settings.add_certificates(cluster, views);
 
         for SavedData { kind, object: Encoded(data), versions } in &mut state.data {
@@ -201,6 +204,12 @@ impl State {
     fn targets_of<'a>(&'a self, volume: &'a VolumeName) -> impl Iterator<Item = &'a Target> {
         let schedules = self.schedules.iter().filter(move |schedule| schedule.0.spec.volume.as_ref() == Some(volume));
         schedules.filter_map(|schedule| self.target(&schedule.0.spec.target))
+    }
+
+    /// Returns `true` if an operator has left a volume without any schedule.
+    fn excludes(&self, volume: &VolumeName) -> bool {
+        let is_excluded = self.schedules.iter().any(|schedule| schedule.0.spec.coverage.excluded.contains(volume));
+        is_excluded && self.targets_of(volume).next().is_none()
     }
 
     fn target(&self, name: &ObjectName) -> Option<&Target> {

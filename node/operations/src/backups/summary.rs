@@ -167,11 +167,13 @@ pub fn last_of_volume<'a>(views: &'a Views, volume: &VolumeName, now_ms: u64) ->
         .max_by_key(|(started_ms, _)| *started_ms)
 }
 
-/// Returns the named and anonymous volumes of a slot whose node is not up.
+/// Returns the volumes of a slot whose node is not up, and its homes that have a schedule.
 pub fn lost_volumes(views: &Views, service: &Service, slot: u32) -> Vec<VolumeName> {
     let task = &service.spec.task;
     let mut claims = views.claims().of_slot(service, task, slot);
-    claims.retain(|(name, node)| views.volumes.contains_key(name) && !is_up(views, node));
+    claims.retain(|(name, node)| {
+        !is_up(views, node) && (views.volumes.contains_key(name) || schedules_of(views, name).next().is_some())
+    });
     claims.into_iter().map(|(name, _)| name).collect()
 }
 

@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::volume::Identity;
 use shoal_cluster::reports::host_paths::PathState;
 use shoal_engine::volumes::host_directory::HostDirectory;
-use shoal_engine::volumes::{Marks, first_marks};
+use shoal_engine::volumes::{IMPORTED, Marks, first_marks};
 use shoal_sys::host_path;
 
 use super::BackupAccess;
@@ -73,6 +73,11 @@ impl Source {
     pub(super) fn memory(&self) -> Memory {
         let marks = self.marks.clone().unwrap_or_else(|| first_marks(self.identity.moves));
         Memory::of_marks(marks, &self.target)
+    }
+
+    /// Returns the name for the first branch of imported contents.
+    pub(super) fn imported_branch(&self) -> Option<&String> {
+        Some(&self.marks.as_ref()?.get(IMPORTED)?.branch)
     }
 
     pub(super) fn manifest(&self, marks: Marks) -> Manifest {

@@ -11,8 +11,9 @@ use rustix::fs::{AtFlags, CWD, FileType, Stat, Timespec, Timestamps, utimensat};
 
 use super::tree::path_of;
 
-/// The policy can forbid a label in the directory of the copy.
-const SELINUX_LABEL: &str = "security.selinux";
+/// The prefixes of the attributes that a copy must have. The others, such as the compression of Btrfs or the label of
+/// SELinux, belong to one file system or one directory.
+const PORTABLE: [&str; 3] = ["user.", "system.posix_acl_", "security.capability"];
 
 #[derive(Debug)]
 pub(in crate::volumes) struct Attributes {
@@ -48,9 +49,9 @@ impl Attributes {
         lchown(path, Some(self.user), Some(self.group))?;
         for (name, value) in &self.extended {
             if let Err(error) = xattr::set(path, name, value)
-                && name != SELINUX_LABEL
+                && PORTABLE.iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
             {
-                return Err(error);
+                return Err(io::Error::new(error.kind(), format!("cannot copy the attribute {name:?}: {error}")));
             }
         }
         if FileType::from_raw_mode(self.mode) != FileType::Symlink {

@@ -9,10 +9,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::home::{Home, HomeKind};
 use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::io::BackupCommand;
 use shoal_cluster::{Command, NodeId, Views};
 
-use super::plan::{Planner, Step};
+use super::plan::{Action, Planner, Step};
 use crate::backups::destination::Destination;
 use crate::backups::history::Chosen;
 use crate::describe::names::node_name;
@@ -42,6 +43,40 @@ impl SavedHome {
     fn contains(&self, other: &Self) -> bool {
         self.node_id == other.node_id && Path::new(&other.home.path).starts_with(&self.home.path)
     }
+
+    /// Returns `true` if two machines had different data at one path, which therefore must not meet on one node.
+    fn collides_with(&self, other: &Self) -> bool {
+        self.node_id != other.node_id && other.home.kind == HomeKind::Written && self.home.overlaps(&other.home)
+    }
+}
+
+/// The reason why the files of a home are not restored.
+enum Lack {
+    NoBackup,
+    /// The node that replaces its machine also gets the other home.
+    Collision(VolumeName),
+    /// It has a backup, so the restore fails.
+    Error(anyhow::Error),
+}
+
+impl Lack {
+    fn advice(&self, home: &Home, node: &str) -> String {
+        let path = &home.path;
+        let name = home.name();
+        match self {
+            Self::NoBackup => format!(
+                "{path} has no backup: put its files on node {node}, and run `shoal volume place --force {name} {node}`"
+            ),
+            Self::Collision(other) => format!(
+                "on node {node}, {path} belongs to {other}: choose another node, and run `shoal backup restore --node \
+                 NODE {name}`, or put the files there and run `shoal volume place --force {name} NODE`"
+            ),
+            Self::Error(error) => format!(
+                "{error:#}, and run the command again. To use the files on node {node} instead of the backup, run `shoal \
+                 volume place --force {name} {node}`"
+            ),
+        }
+    }
 }
 
 /// The part of a plan that concerns host directories.
@@ -60,8 +95,10 @@ impl Homes<'_> {
     pub(super) fn obstacle(&self, spec: &ServiceSpec, all: &[SavedHome]) -> Option<String> {
         let mut own = all.iter().filter(|saved| saved.home.service == spec.name);
         own.find_map(|own| {
-            let (_, advice) = self.waiting.iter().find(|(other, _)| other.contains(own) || own.contains(other))?;
-            Some(advice.clone())
+            let reads =
+                |other: &SavedHome| own.home.kind == HomeKind::Read && (other.contains(own) || own.contains(other));
+            let (_, advice) = self.waiting.iter().find(|(other, _)| other.home == own.home || reads(other))?;
+            Some(format!("it waits for a host directory: {advice}"))
         })
     }
 }
@@ -72,50 +109,45 @@ impl<'a> Planner<'a> {
         let mut homes = Homes::default();
         let mut restored: Vec<&SavedHome> = Vec::new();
         let mut lacking = Vec::new();
-        let mut claims = Vec::new();
         for saved in self.state.homes.iter().filter(|saved| self.needs_home(saved)) {
-            if !self.views.homes.contains_key(&saved.home.name()) {
-                claims.push(saved);
+            let name = saved.home.name();
+            if !self.views.homes.contains_key(&name) {
+                let command = Command::Backup(BackupCommand::RestoreHome(saved.home.clone(), saved.node_id));
+                homes.steps.push(Step::create("record", &name, command).providing(&name));
             }
             // A node of this cluster still has its files.
             if self.views.member(&saved.node_id).is_some() || restored.iter().any(|other| other.contains(saved)) {
                 continue;
             }
 
-            let at = nodes.get(&saved.node).copied().unwrap_or(self.node.cluster().about.id);
-            match self.backup_of(saved, at).await {
+            match self.backup_of(saved, nodes).await {
                 Ok(found) => {
                     restored.push(saved);
                     homes.restored.push(found);
                 }
-                Err(reason) => lacking.push((saved, at, reason)),
+                Err(lack) => lacking.push((saved, lack)),
             }
         }
 
         // Placing a home also places the other homes in its directory.
-        lacking.retain(|(saved, ..)| !restored.iter().any(|other| other.contains(saved)));
-        for (saved, at, reason) in lacking {
-            let Home { path, .. } = &saved.home;
+        lacking.retain(|(saved, _)| !restored.iter().any(|other| other.contains(saved)));
+        for (saved, lack) in lacking {
             let name = saved.home.name();
-            if self.request.empty_volumes {
-                claims.retain(|claim| claim.home != saved.home);
-                homes.steps.push(Step::skip("home", name, format!("the files in {path} are not restored: {reason:#}")));
-                continue;
+            let advice = lack.advice(&saved.home, &node_name(self.views, &self.replacement(saved, nodes)));
+            if self.has_schedule(saved) {
+                homes.steps.push(Step::new("volume", name, Action::Fail).with_note(&advice));
             }
-
-            let node = node_name(self.views, &at);
-            let advice = format!(
-                "it waits for the files in {path}, which are not restored ({reason:#}): put them on node {node}, and \
-                 run `shoal volume place --force {name} {node}`"
-            );
             homes.waiting.push((saved, advice));
         }
-
-        for SavedHome { home, node_id, .. } in claims {
-            let command = Command::Backup(BackupCommand::RestoreHome(home.clone(), *node_id));
-            homes.steps.push(Step::create("home", home.name(), command).providing(&home.name()));
-        }
         homes
+    }
+
+    fn replacement(&self, saved: &SavedHome, nodes: &BTreeMap<String, NodeId>) -> NodeId {
+        nodes.get(&saved.node).copied().unwrap_or(self.node.cluster().about.id)
+    }
+
+    fn has_schedule(&self, saved: &SavedHome) -> bool {
+        self.state.targets_of(&saved.home.name()).next().is_some()
     }
 
     /// Returns `true` if a service that writes to a host directory is restored, or waits since an earlier restore.
@@ -128,11 +160,25 @@ impl<'a> Planner<'a> {
         is_open && saved.home.kind == HomeKind::Written && self.scope.has_service(spec)
     }
 
-    async fn backup_of(&self, saved: &SavedHome, at: NodeId) -> anyhow::Result<(Destination, Chosen)> {
-        let name = saved.home.name();
-        let is_scheduled = self.state.targets_of(&name).next().is_some();
-        let found = if is_scheduled { self.sources.find(self.state, self.origin, &name, false).await? } else { None };
-        let Some(chosen) = found else { anyhow::bail!("they have no backup") };
-        Ok((Destination::check_home(self.node, &saved.home, at, self.request.force).await?, chosen))
+    async fn backup_of(
+        &self,
+        saved: &SavedHome,
+        nodes: &BTreeMap<String, NodeId>,
+    ) -> Result<(Destination, Chosen), Lack> {
+        // The winner depends only on the backup, so a repeated restore agrees with it.
+        let at = self.replacement(saved, nodes);
+        let rank = |one: &SavedHome| (!self.has_schedule(one), one.home.name());
+        let mut rivals = self.state.homes.iter().filter(|other| saved.collides_with(other));
+        if let Some(winner) = rivals.find(|other| self.replacement(other, nodes) == at && rank(other) < rank(saved)) {
+            return Err(Lack::Collision(winner.home.name()));
+        }
+        if !self.has_schedule(saved) {
+            return Err(Lack::NoBackup);
+        }
+
+        let found = self.sources.find(self.state, self.origin, &saved.home.name(), false).await;
+        let chosen = found.map_err(Lack::Error)?.ok_or(Lack::NoBackup)?;
+        let destination = Destination::check_home(self.node, &saved.home, at, self.request.force).await;
+        Ok((destination.map_err(Lack::Error)?, chosen))
     }
 }

@@ -66,7 +66,7 @@ pub(super) enum Action<'a> {
 }
 
 impl<'a> Step<'a> {
-    fn new(kind: &'static str, name: impl Display, action: Action<'a>) -> Self {
+    pub(super) fn new(kind: &'static str, name: impl Display, action: Action<'a>) -> Self {
         Self { kind, name: name.to_string(), action, note: String::new(), provides: None }
     }
 
@@ -282,6 +282,11 @@ impl<'a> Planner<'a> {
                 steps.insert(name.clone(), self.existing_volume(name, holder));
                 continue;
             }
+            // Its backups end at its exclusion, which may have been months ago.
+            if self.state.excludes(name) {
+                steps.insert(name.clone(), self.volume_without_backup(name));
+                continue;
+            }
             match self.sources.find(self.state, self.origin, name, self.request.empty_volumes).await {
                 Ok(Some(chosen)) => backups.push((name.clone(), chosen)),
                 Ok(None) => drop(steps.insert(name.clone(), self.volume_without_backup(name))),
@@ -355,7 +360,13 @@ impl<'a> Planner<'a> {
 
     fn volume_without_backup(&self, name: &VolumeName) -> anyhow::Result<Step<'a>> {
         let had_backup = self.state.volumes[name].has_backup;
-        let lack = if had_backup { "its backups are in a target that is lost" } else { "it has no backup" };
+        let lack = if self.state.excludes(name) {
+            format!("it was excluded from backups (`shoal backup snapshots {name}` lists any earlier ones)")
+        } else if had_backup {
+            "its backups are in a target that is lost".to_owned()
+        } else {
+            "it has no backup".to_owned()
+        };
         let is_used = self.state.services.iter().any(|service| service.mounts_volume(name));
         ensure!(self.request.empty_volumes || !is_used, "{lack}: use --empty-volumes to start without it");
         Ok(Step::skip("volume", name, lack))

@@ -95,7 +95,7 @@ pub(in crate::backups) async fn run(
     for omission in &state.omissions {
         progress.warn(format!("the backup lacks {omission}: load it with `shoal image load`"));
     }
-    if is_everything {
+    if is_everything && !state.follows_changes {
         // Each volume has its own repository, and restic cannot list repositories.
         progress.warn(format!(
             "the cluster state was saved {}, and volumes that were created later are left out: restore each of them \
@@ -103,9 +103,12 @@ pub(in crate::backups) async fn run(
              although their volumes can have newer data: deploy them again",
             ago(backup.time_ms, now_ms())
         ));
-        if is_new_cluster && let Some(warning) = state.settings.access_warning(&views) {
-            progress.warn(warning);
-        }
+    }
+    if is_everything
+        && is_new_cluster
+        && let Some(warning) = state.settings.access_warning(&views)
+    {
+        progress.warn(warning);
     }
     if request.is_dry_run {
         let mut copy = node.clone();

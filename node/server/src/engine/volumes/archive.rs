@@ -12,6 +12,7 @@ use shoal_api::snapshot::{self, PAUSE_DEFAULT, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::NodeId;
 use shoal_engine::tasks::{Session, SessionOutput, VolumeRequest};
 use shoal_engine::volumes::users;
+use shoal_operations::backups;
 use shoal_operations::cluster::ClusterAccess;
 use shoal_operations::volumes::import::{self, ImportError};
 use shoal_operations::volumes::transfer::{TransferError, open, output};
@@ -96,7 +97,13 @@ pub(crate) async fn import(
         homes::reject(&node.cluster.views(), &name)?;
         let force = params.flag("force");
         let at = import::destination(&node.cluster, &name, named(&node.cluster, &params)?, force)?;
-        Ok(import::write(&node, &name, at, force, (&mut archive).map_err(io::Error::other)).await?)
+        import::write(&node, &name, at, force, (&mut archive).map_err(io::Error::other)).await?;
+
+        // Without this, the next backup is made at its usual time, and `status` asks for a choice.
+        if let Err(error) = backups::setup::accept_import(&node.cluster, &name, at).await {
+            tracing::info!(volume = %name, error = format!("{error:#}"), "cannot start a backup after an import");
+        }
+        Ok(())
     };
 
     let imported = imported.await;
