@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::stream::{FuturesUnordered, StreamExt};
+use futures::stream::{FuturesOrdered, StreamExt};
 use hickory_proto::op::{Edns, Header, Message, OpCode, Query, ResponseCode};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use parking_lot::Mutex;
@@ -28,11 +28,9 @@ const NAMESERVERS_MAX: usize = 3;
 const UPSTREAMS_MAX: usize = 16;
 /// The minimum time between two warnings about resolvers that do not respond.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
-/// If a resolver has not responded after this time, the next resolver is queried in parallel.
-const NEXT_AFTER: Duration = Duration::from_millis(300);
-/// How long the last responsive resolver is tried first. After that the configured order applies again, because the
-/// first resolver may know names that the others do not.
-const PREFERRED_FOR: Duration = Duration::from_secs(30);
+/// If a resolver has not responded after this time, the next resolver is queried in parallel. The timeouts of several
+/// silent resolvers then overlap, and end before the client gives up.
+const NEXT_AFTER: Duration = Duration::from_secs(1);
 pub(crate) const DNS_PORT: u16 = 53;
 /// Only this much of `/etc/resolv.conf` is parsed.
 const RESOLV_CONF_BYTES_MAX: usize = 64 * 1024;
@@ -87,8 +85,6 @@ pub(crate) struct Forwarder {
     resolv_conf: PathBuf,
     attempt_timeout: Duration,
     cached: Mutex<Option<(Instant, List)>>,
-    /// For each list, the resolver that responded last and the time since when it has been preferred.
-    preferred: Mutex<BTreeMap<List, (SocketAddr, Instant)>>,
     /// The resolvers of tasks whose service configures its own.
     clients: Mutex<BTreeMap<IpAddr, List>>,
     last_warning: Mutex<Option<Instant>>,
@@ -102,7 +98,6 @@ impl Forwarder {
             resolv_conf,
             attempt_timeout,
             cached: Mutex::new(None),
-            preferred: Mutex::default(),
             clients: Mutex::default(),
             last_warning: Mutex::default(),
         }
@@ -141,22 +136,16 @@ impl Forwarder {
 
     /// Returns the first usable response, or `None` if no upstream responded. Addresses in `own` are never queried.
     ///
-    /// The upstream that responded last is tried first, and another upstream is added after each [`NEXT_AFTER`].
-    /// SERVFAIL and REFUSED are returned only if no upstream has a better response.
+    /// A response counts only after all earlier upstreams have failed or timed out, because an earlier upstream may
+    /// know private names. SERVFAIL and REFUSED are returned only if no upstream has a better response.
     pub(crate) async fn forward(&self, question: &Question, own: &[SocketAddr]) -> Option<Vec<u8>> {
         let listed = self.upstreams(question.client);
-        let mut upstreams: Vec<_> =
-            listed.iter().filter(|upstream| !own.contains(upstream)).take(UPSTREAMS_MAX).copied().collect();
-        let last = self.preferred.lock().get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
-        let last = last.map(|(upstream, _)| upstream);
-        upstreams.sort_by_key(|upstream| Some(*upstream) != last);
-
-        let mut waiting = upstreams.into_iter();
-        let mut in_flight = FuturesUnordered::new();
+        let mut waiting = listed.iter().filter(|upstream| !own.contains(upstream)).take(UPSTREAMS_MAX);
+        let mut in_flight = FuturesOrdered::new();
         let mut error_response = None;
         loop {
             if let Some(upstream) = waiting.next() {
-                in_flight.push(async move { (upstream, self.attempt(question, upstream).await) });
+                in_flight.push_back(self.attempt(question, *upstream));
             }
 
             match timeout(NEXT_AFTER, in_flight.next()).await {
@@ -166,18 +155,11 @@ impl Forwarder {
                     }
                     return error_response;
                 }
-                Ok(Some((_, Some(UpstreamReply { code: ResponseCode::ServFail | ResponseCode::Refused, bytes })))) => {
+                Ok(Some(Some(UpstreamReply { code: ResponseCode::ServFail | ResponseCode::Refused, bytes }))) => {
                     error_response = error_response.or(Some(bytes));
                 }
-                Ok(Some((upstream, Some(reply)))) => {
-                    if last != Some(upstream) {
-                        let mut preferred = self.preferred.lock();
-                        preferred.retain(|_, (_, since)| since.elapsed() < PREFERRED_FOR);
-                        preferred.insert(listed, (upstream, Instant::now()));
-                    }
-                    return Some(reply.bytes);
-                }
-                Ok(Some((_, None))) | Err(_) => {}
+                Ok(Some(Some(reply))) => return Some(reply.bytes),
+                Ok(Some(None)) | Err(_) => {}
             }
         }
     }

@@ -452,15 +452,23 @@ async fn pipelined_queries_survive_half_close() {
 }
 
 #[tokio::test]
-async fn faster_upstream_becomes_preferred() {
-    let (slow, slow_queries) = upstream(Duration::from_secs(8)).await;
-    let (quick, quick_queries) = upstream(Duration::ZERO).await;
-    let (_server, address) = serve(vec![slow, quick], TIMEOUT).await;
+async fn slow_upstream_keeps_its_precedence() {
+    let (private, _) = upstream(Duration::from_millis(1_500)).await;
+    let public = UdpSocket::bind("127.0.0.1:0").await.expect("socket");
+    let (_server, address) = serve(vec![private, public.local_addr().expect("bound")], Duration::from_secs(10)).await;
+    tokio::spawn(async move {
+        let mut buffer = [0; 4096];
+        while let Ok((length, from)) = public.recv_from(&mut buffer).await {
+            let mut message = Message::from_vec(&buffer[..length]).expect("a clean question");
+            message.metadata.message_type = MessageType::Response;
+            message.metadata.response_code = ResponseCode::NXDomain;
+            public.send_to(&message.to_vec().expect("encodes"), from).await.expect("sent");
+        }
+    });
 
-    for _ in 0..10 {
-        assert_eq!(ask(address, &question("example.com.", RecordType::A)).await.answers.len(), 1);
+    for _ in 0..2 {
+        assert_eq!(ask(address, &question("nas.corp.test.", RecordType::A)).await.answers.len(), 1);
     }
-    assert!(quick_queries.load(Ordering::SeqCst) == 10 && slow_queries.load(Ordering::SeqCst) < 5);
 }
 
 #[tokio::test]
