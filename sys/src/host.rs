@@ -32,16 +32,6 @@ pub fn nano_cpus() -> u64 {
     std::thread::available_parallelism().map_or(1, |count| count.get() as u64) * 1_000_000_000
 }
 
-/// Returns the total memory in bytes, or 0 if it cannot be read.
-pub fn memory_bytes() -> u64 {
-    nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total())
-}
-
-/// Returns the memory that is available for new processes, including caches that the kernel can reclaim.
-pub fn available_memory_bytes() -> Option<u64> {
-    kibibytes_in("/proc/meminfo", "MemAvailable:")
-}
-
 /// Returns this process's resident memory.
 pub fn resident_bytes() -> Option<u64> {
     kibibytes_in("/proc/self/status", "VmRSS:")
@@ -63,7 +53,10 @@ pub fn pressure_percent(resource: &str) -> Option<f64> {
 
 /// Returns the load average of the last minute, divided by the number of CPUs.
 pub fn load_per_cpu() -> f64 {
-    nix::sys::sysinfo::sysinfo().map_or(0.0, |info| info.load_average().0) / f64::from(CpuTimes::read().cpus)
+    // In an LXC container, the files in `/proc` can describe the container, but `sysinfo(2)` never does.
+    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let load: Option<f64> = text.split_whitespace().next().and_then(|field| field.parse().ok());
+    load.unwrap_or(0.0) / f64::from(CpuTimes::read().cpus)
 }
 
 /// Returns `true` if a process waits for a disk at this moment, or if that is unknown.

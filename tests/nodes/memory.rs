@@ -1,5 +1,6 @@
-//! Tests a node whose memory is full.
+//! Tests nodes with little memory.
 
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -13,7 +14,8 @@ use crate::support::{PROGRAM, power, tools, until};
 /// Keeps as many megabytes as its argument says.
 const HOLD: &str = r#"$| = 1; push @kept, "x" x 100_000 for 1 .. 10 * shift; print "ready\n"; sleep"#;
 
-const TESTS: &[(&str, harness::Test<()>)] = named_by_function![full_node_kills_tasks_beyond_their_reservations];
+const TESTS: &[(&str, harness::Test<()>)] =
+    named_by_function![full_node_kills_tasks_beyond_their_reservations, system_container_reports_its_own_memory];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
     harness::sharing(TESTS, || Ok(()))
@@ -56,5 +58,28 @@ fn full_node_kills_tasks_beyond_their_reservations(_: &mut ()) -> Result<()> {
     ensure!(!problem.to_string().contains("--limit-memory"), "the limit is blamed: {problem}");
     ensure!(host.ok("service ps --no-trunc api")?.contains("the node's memory was full"));
     ensure!(hosts.settle("db", 1)? == database && hosts.task_count("db")? == 1, "the database was killed");
+    Ok(())
+}
+
+/// LXC mounts a file of lxcfs over `/proc/meminfo`, and may put the limit on a cgroup that the container cannot see.
+fn system_container_reports_its_own_memory(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::with_count(1, Path::new(PROGRAM))?;
+    let meminfo = hosts.path("meminfo");
+    fs::write(&meminfo, "MemTotal: 524288 kB\nMemFree: 421888 kB\nMemAvailable: 421888 kB\n")?;
+
+    let mut wrapper = power::new_boot(&hosts.hosts[0])?;
+    wrapper.args(["sh", "-c", r#"mount --bind "$0" /proc/meminfo && exec "$@""#]).arg(meminfo);
+    hosts.hosts[0].up_through(wrapper, &[])?;
+    hosts.ready()?;
+
+    let host = &hosts.hosts[0];
+    let for_placement = host.get("/nodes")?[0]["Description"]["Resources"]["MemoryBytes"].take();
+    ensure!(for_placement == 512 << 20, "{for_placement}");
+
+    let socket = host.node.socket();
+    let metrics = host.shell(&format!("curl -sS --unix-socket {} http://shoal/metrics", socket.display()))?;
+    for (series, mebibytes) in [("shoal_host_memory_bytes", 512), ("shoal_host_memory_used_bytes", 100)] {
+        ensure!(metrics.contains(&format!("\n{series} {}\n", mebibytes << 20)), "{series}: {metrics}");
+    }
     Ok(())
 }

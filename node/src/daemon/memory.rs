@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_containers::reserve;
+use shoal_containers::{memory, reserve};
 use shoal_sys::supervisor;
 
 /// The time between two checks of the limit. Others can change it, and a virtual machine can get more memory.
@@ -10,7 +10,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts to keep `reserve_bytes` free, or the default amount.
 pub(super) fn protect(reserve_bytes: Option<u64>) -> anyhow::Result<()> {
-    let half = reserve::host_bytes() / 2;
+    let half = memory::total_bytes() / 2;
     anyhow::ensure!(
         reserve_bytes.is_none_or(|bytes| bytes <= half),
         "--memory-reserve must not exceed half of this host's memory, which is {} MiB",

@@ -482,7 +482,7 @@ pub(super) fn of_this_host(name: Name, address: SocketAddr, role: Role) -> NodeM
         os: std::env::consts::OS.to_owned(),
         architecture: host::architecture().to_owned(),
         nano_cpus: host::nano_cpus(),
-        memory_bytes: host::memory_bytes(),
+        memory_bytes: shoal_containers::memory::total_bytes(),
         ..NodeMeta::new(name, address, role)
     }
 }

@@ -22,6 +22,7 @@ mod hooks;
 mod identity;
 mod init;
 pub mod log;
+pub mod memory;
 mod mount_namespace;
 mod network;
 mod oci;

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use shoal_api::resources::{NodeResources, TaskResources};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{NodeId, TaskId, Views};
-use shoal_containers::{Runtime, Stats};
-use shoal_sys::host::{self, CpuTimes, DiskSpace};
+use shoal_containers::{Runtime, Stats, memory};
+use shoal_sys::host::{CpuTimes, DiskSpace};
 use tokio::time::sleep;
 
 /// The maximum number of shims that are asked at the same time.
@@ -62,13 +62,13 @@ pub fn by_service(views: &Views, node: NodeId, usage: &BTreeMap<TaskId, Usage>) 
 /// Returns the usage of the host, without any tasks.
 pub fn of_host(data: &Path) -> NodeResources {
     let cpu = CpuTimes::read();
-    let memory_total_bytes = host::memory_bytes();
+    let memory_total_bytes = memory::total_bytes();
     let disk = DiskSpace::of(data);
 
     NodeResources {
         cpu_busy_ns: cpu.total_ns.saturating_sub(cpu.idle_ns),
         cpu_total_ns: cpu.total_ns,
-        memory_used_bytes: host::available_memory_bytes().map_or(0, |free| memory_total_bytes.saturating_sub(free)),
+        memory_used_bytes: memory::available_bytes().map_or(0, |free| memory_total_bytes.saturating_sub(free)),
         memory_total_bytes,
         disk_used_bytes: disk.map_or(0, |disk| disk.used_bytes),
         disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),

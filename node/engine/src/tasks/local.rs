@@ -12,7 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use shoal_cluster::TaskId;
 use shoal_cluster::intent::model::service::ImageRef;
-use shoal_containers::{ContainerState, Runtime, RuntimeError, StartError};
+use shoal_containers::{ContainerState, Runtime, RuntimeError, StartError, memory};
 use tokio::sync::mpsc;
 
 pub use self::exec::{attach_streams, exec_session};
@@ -236,5 +236,10 @@ fn task_error(task: TaskId, error: &RuntimeError) -> TaskError {
 /// Returns a sample that contains only the host's totals.
 pub fn host_sample() -> Sample {
     let times = host::CpuTimes::read();
-    Sample { machine_cpu_ns: times.total_ns, cpus: times.cpus, memory_bytes: host::memory_bytes(), ..Sample::default() }
+    Sample {
+        machine_cpu_ns: times.total_ns,
+        cpus: times.cpus,
+        memory_bytes: memory::total_bytes(),
+        ..Sample::default()
+    }
 }

@@ -1,7 +1,7 @@
 //! Reads from the kernel's pressure files whether this node's processes wait for memory or processor time.
 
 use shoal_cluster::reports::symptoms::Symptom;
-use shoal_containers::reserve;
+use shoal_containers::{memory, reserve};
 use shoal_sys::host;
 
 const MEMORY_PERCENT_MIN: f64 = 10.0;
@@ -23,5 +23,5 @@ pub(super) fn symptom() -> Option<Symptom> {
 }
 
 fn is_memory_short() -> bool {
-    reserve::is_nearly_reached() || host::available_memory_bytes().is_some_and(|free| free < host::memory_bytes() / 10)
+    reserve::is_nearly_reached() || memory::available_bytes().is_some_and(|free| free < memory::total_bytes() / 10)
 }
