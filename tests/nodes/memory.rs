@@ -1,7 +1,9 @@
 //! Tests nodes with little memory.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -14,8 +16,11 @@ use crate::support::{PROGRAM, power, tools, until};
 /// Keeps as many megabytes as its argument says.
 const HOLD: &str = r#"$| = 1; push @kept, "x" x 100_000 for 1 .. 10 * shift; print "ready\n"; sleep"#;
 
-const TESTS: &[(&str, harness::Test<()>)] =
-    named_by_function![full_node_kills_tasks_beyond_their_reservations, system_container_reports_its_own_memory];
+const TESTS: &[(&str, harness::Test<()>)] = named_by_function![
+    full_node_kills_tasks_beyond_their_reservations,
+    passing_program_of_the_host_kills_no_task,
+    system_container_reports_its_own_memory
+];
 
 pub(crate) fn tests() -> Vec<harness::Trial> {
     harness::sharing(TESTS, || Ok(()))
@@ -59,6 +64,34 @@ fn full_node_kills_tasks_beyond_their_reservations(_: &mut ()) -> Result<()> {
     ensure!(host.ok("service ps --no-trunc api")?.contains("the node's memory was full"));
     ensure!(hosts.settle("db", 1)? == database && hosts.task_count("db")? == 1, "the database was killed");
     Ok(())
+}
+
+fn passing_program_of_the_host_kills_no_task(_: &mut ()) -> Result<()> {
+    let mut hosts = Hosts::with_count(1, Path::new(PROGRAM))?;
+    let memory = Memory::of(&hosts.hosts[0], 800)?;
+    let mut wrapper = power::new_boot(&hosts.hosts[0])?;
+    memory.enter(&mut wrapper);
+    hosts.hosts[0].up_through(wrapper, &[])?;
+    hosts.ready()?;
+
+    let host = &hosts.hosts[0];
+    let archive = tools::perl_archive(&host.node.directory, "box:1", HOLD)?;
+    host.ok(&format!("image load {}", archive.display()))?;
+
+    let mut build = Command::new("sh");
+    build.args(["-c", r#"echo $$ >"$0" && exec perl -e "$1" 400"#]).arg(memory.host_processes()).arg(HOLD);
+    let mut build = build.stdout(Stdio::piped()).spawn()?;
+    let ready = BufReader::new(build.stdout.take().context("expected a pipe")?).lines().next();
+
+    // The daemon sets the limit whenever a container starts.
+    let started = host.ok("run --detach --name db --network none --stop-signal KILL box:1 perl /app.pl 0");
+    build.kill()?;
+    build.wait()?;
+    ensure!(ready.is_some(), "the program of the host has failed");
+    started?;
+
+    host.ok("exec db dd if=/dev/zero of=/dev/null bs=500M count=1 iflag=fullblock")?;
+    host.ok("rm --force db").map(drop)
 }
 
 /// LXC mounts a file of lxcfs over `/proc/meminfo`, and may put the limit on a cgroup that the container cannot see.

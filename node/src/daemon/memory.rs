@@ -5,8 +5,8 @@ use std::time::Duration;
 use shoal_containers::{memory, reserve};
 use shoal_sys::supervisor;
 
-/// The time between two checks of the limit. Others can change it, and a virtual machine can get more memory.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two checks of the limit. For this long, containers cannot use memory that the host has just freed.
+const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts to keep `reserve_bytes` free, or the default amount.
 pub(super) fn protect(reserve_bytes: Option<u64>) -> anyhow::Result<()> {

@@ -62,11 +62,17 @@ impl Hierarchy {
         number(&self.root, self.limit_file).filter(|limit| *limit < 1 << 62)
     }
 
-    /// Returns the memory of a cgroup, without the page cache that the kernel can drop.
+    /// Returns the memory of a cgroup, without the caches that [`available_bytes`] includes.
     pub(super) fn used_bytes(&self, group: &Path) -> u64 {
         let counters = text(group, "memory.stat");
         let page_cache: u64 = self.page_cache_fields.iter().map(|name| field(&counters, name)).sum();
-        number(group, self.usage_file).unwrap_or(0).saturating_sub(page_cache)
+
+        // Cgroup v1 has only the sum of a cgroup's kernel memory. The host's reclaimable slab is an upper bound.
+        let slab = match number(group, "memory.kmem.usage_in_bytes") {
+            Some(kernel_bytes) => kernel_bytes.min(size_in(&meminfo(), "SReclaimable:").unwrap_or(0)),
+            None => field(&counters, "slab_reclaimable"),
+        };
+        number(group, self.usage_file).unwrap_or(0).saturating_sub(page_cache + slab)
     }
 }
 
@@ -93,6 +99,15 @@ fn value_in(table: &str, name: &str, column: usize) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reclaimable_slab_is_not_in_use() {
+        let group = tempfile::tempdir().unwrap();
+        let counters = "inactive_file 100\nslab_reclaimable 600\nslab_unreclaimable 50\nslab 650\n";
+        std::fs::write(group.path().join("memory.stat"), counters).unwrap();
+        std::fs::write(group.path().join("memory.current"), "1000\n").unwrap();
+        assert_eq!(Hierarchy::v2(group.path()).used_bytes(group.path()), 300);
+    }
 
     #[test]
     fn cache_of_zfs_is_available() {

@@ -39,6 +39,11 @@ impl Memory {
         Ok(memory)
     }
 
+    /// Returns the file that moves a process into this memory, outside all containers.
+    pub(crate) fn host_processes(&self) -> PathBuf {
+        self.group.join("system/cgroup.procs")
+    }
+
     /// Makes a wrapper run its further arguments in this memory. The wrapper must have a mount namespace of its own.
     pub(crate) fn enter(&self, wrapper: &mut Command) {
         // After a daemon restart, the namespace has the mount already, and that mount hides the cgroup's own path.
