@@ -57,8 +57,9 @@ pub use runtime::{
 };
 pub use shim::shim_main;
 pub use spec::{
-    AppArmor, ContainerSpec, Device, ExecSpec, FileSystem, Hook, HookStage, Lease, Limits, LogLimits, LogStorage,
-    Mount, MountSource, Namespace, Namespaces, Privileges, Throttle, ThrottleKind, Tuning, Ulimit, WindowSize,
+    AppArmor, ContainerSpec, Device, DeviceFile, ExecSpec, FileSystem, Hook, HookStage, Lease, Limits, LogLimits,
+    LogStorage, Mount, MountSource, Namespace, Namespaces, Privileges, Throttle, ThrottleKind, Tuning, Ulimit,
+    WindowSize,
 };
 pub use stats::{BlockStats, ContainerProcess, NetworkStats, Stats};
 

@@ -342,12 +342,14 @@ fn resources(limits: Limits, devices: &[DeviceRule<'_>], host: &HostFacts) -> Va
     resources
 }
 
-/// Describes a device node to create. Its group and mode are the same as on the host.
+/// Describes a device node to create. By default, its owner and mode are the same as on the host.
 fn device(spec: &ContainerSpec, user: &User, found: &FoundDevice) -> Value {
     let uid = if user.uid != 0 && spec.user_devices.contains(&found.target) { user.uid } else { found.uid };
+    let file = spec.device_files.get(&found.target).copied().unwrap_or_default();
     json!({
         "path": found.target, "type": found.kind, "major": found.major, "minor": found.minor,
-        "fileMode": found.mode & 0o777, "uid": spec.host_id(uid), "gid": spec.host_id(found.gid),
+        "fileMode": file.mode.unwrap_or(found.mode) & 0o777,
+        "uid": spec.host_id(file.uid.unwrap_or(uid)), "gid": spec.host_id(file.gid.unwrap_or(found.gid)),
     })
 }
 

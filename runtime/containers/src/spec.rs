@@ -123,6 +123,17 @@ pub struct ContainerSpec {
     /// The targets of the devices that belong to the container's user, instead of their owner on the host.
     #[serde(with = "named")]
     pub user_devices: Vec<String>,
+    /// The attributes of device nodes that differ from the host's nodes, by target.
+    #[serde(with = "named")]
+    pub device_files: BTreeMap<String, DeviceFile>,
+}
+
+/// The mode and the owner of a device node in a container. Missing values are taken from the host's node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceFile {
+    pub mode: Option<u32>,
+    pub uid: Option<u32>,
+    pub gid: Option<u32>,
 }
 
 impl ContainerSpec {

@@ -73,6 +73,7 @@ fn install_driver(host: &Host) -> Result<()> {
     let options = ["ro", "nosuid", "nodev", "rbind", "rprivate"];
     let edits = json!({
         "env": [format!("FAKE_DRIVER={}", host.node.name)],
+        "deviceNodes": [{ "path": "/dev/control", "hostPath": "/dev/zero", "fileMode": 0o20662, "uid": 7, "gid": 44 }],
         "mounts": [{ "hostPath": directory.join("probe"), "containerPath": "/opt/fake/probe", "options": options }],
         "hooks": [{ "hookName": "createContainer", "path": "/bin/sh", "args": ["sh", "-c", HOOK] }],
     });
@@ -112,6 +113,11 @@ fn each_task_gets_its_own_gpu(lab: &Lab) -> Result<()> {
     lab.hosts.settle("train", 3)?;
     let found = probe(lab, "train.3")?;
     ensure!(found == "node3 hook fake0", "{found}");
+    for slot in [1, 3] {
+        let file =
+            manager.ok(&format!("exec train.{slot} perl -e print(join(q(:),(stat(q(/dev/control)))[2,4,5]))"))?;
+        ensure!(file == format!("{}:7:44", 0o20662), "the mode and the owner of the spec file are missing: {file}");
+    }
     manager.ok("service scale --detach train=2").map(drop)
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use serde::Deserialize;
-use shoal_containers::{ContainerSpec, Device, Hook, HookStage, Mount, MountSource};
+use shoal_containers::{ContainerSpec, Device, DeviceFile, Hook, HookStage, Mount, MountSource};
 
 /// The changes that give a container access to a device.
 ///
@@ -18,7 +18,7 @@ pub(super) struct Edits {
     additional_gids: Vec<u32>,
 }
 
-/// The type, numbers, mode and group are taken from the host's node, because the numbers can change at every boot.
+/// The type and the numbers are taken from the host's node, because the numbers can change at every boot.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct DeviceNode {
@@ -27,6 +27,8 @@ struct DeviceNode {
     permissions: Option<String>,
     /// Without an owner in the file, the node belongs to the container's user, as in CDI's reference library.
     uid: Option<u32>,
+    gid: Option<u32>,
+    file_mode: Option<u32>,
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
@@ -75,6 +77,8 @@ impl Edits {
             let access = node.permissions.clone().filter(|text| !text.is_empty()).unwrap_or_else(|| "rwm".to_owned());
             spec.devices.retain(|device| device.target != node.path);
             spec.devices.push(Device { host: node.on_host().into(), target: node.path.clone(), access });
+            let file = DeviceFile { mode: node.file_mode, uid: node.uid, gid: node.gid };
+            spec.device_files.insert(node.path.clone(), file);
             if node.uid.is_none() {
                 spec.user_devices.push(node.path.clone());
             }
