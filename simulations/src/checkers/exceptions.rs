@@ -75,7 +75,7 @@ exceptions! {
     StrandedFinished: "stranded: a slot may have completed or used all attempts",
     StrandedIdleRoom: "stranded: a job holds the room of finished runners",
     StrandedTied: "stranded: a slot has volumes, a pin or exclusive needs",
-    TombstonesNeeded: "tombstones: a removal covers a write that no node knows, or is beside a revoked write",
+    TombstonesNeeded: "tombstones: a removal covers a write that neither a manager nor its author knows, or is beside a revoked write",
     TrustLargeCluster: "trust: keys are not checked above 30 nodes",
     TrustLostRoot: "trust: the root key was lost with its only disk",
     TrustNoManager: "trust: no manager is up to renew certificates and withdraw keys",
