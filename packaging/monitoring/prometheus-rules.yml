@@ -52,8 +52,8 @@ groups:
       # Covers the problems that have no rule of their own.
       - alert: ShoalProblem
         expr: >-
-          max by (kind, subject) (shoal_problem{kind!~"node-(down|maintenance|condition)|service-degraded|job-.*",
-          kind!~"route-(failing|unconfirmed)",
+          max by (kind, subject) (shoal_problem{kind!~"node-(down|maintenance|struggling|condition)",
+          kind!~"service-degraded|job-(failed|missed)|route-(failing|unconfirmed)",
           kind!~"update-paused|disk-full|certificate-expiring|write-conflict|alerts-failing|audit-log-incomplete"})
         for: 2m
         labels:

@@ -6,6 +6,7 @@ mod alerts;
 mod audit;
 mod metrics;
 pub(crate) mod receiver;
+mod rules;
 
 use crate::support::harness::{self, named_by_function};
 use crate::support::office::Office;
@@ -13,6 +14,7 @@ use crate::support::office::Office;
 const TESTS: &[(&str, harness::Test<Office>)] = named_by_function![
     metrics::values_follow_the_cluster,
     metrics::prometheus_uses_the_rules_and_the_dashboard,
+    rules::each_fault_fires_one_rule,
     audit::writes_commands_and_logs_name_their_user,
     alerts::each_format_arrives_and_urls_stay_secret,
     alerts::problems_are_sent_once_and_resolved,

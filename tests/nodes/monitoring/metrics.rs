@@ -7,9 +7,11 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::support::office::{IDLE, IMAGE, Office};
-use crate::support::{text, until};
+use crate::support::{text, tools, until};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub(super) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+/// The result is NaN unless the last bucket is `+Inf`.
+const MEDIAN_LATENCY: &str = "histogram_quantile(0.5, sum by (le) (shoal_https_request_duration_seconds_bucket))";
 
 fn scrape(office: &Office, accept: &str) -> Result<String> {
     let url = format!("http://{}:9323/metrics", office.cluster.hosts[0].node.address);
@@ -26,7 +28,7 @@ fn expect(office: &Office, series: &str, minimum: f64) -> Result<()> {
     })
 }
 
-fn promtool(arguments: &[&str], input: &str) -> Result<()> {
+pub(super) fn promtool(arguments: &[&str], input: &str) -> Result<()> {
     let output = Command::new("promtool").args(arguments).stdin(fs::File::open(input)?).output().context("promtool")?;
     ensure!(output.status.success(), "promtool {arguments:?}: {}", text(&output));
     Ok(())
@@ -107,18 +109,43 @@ pub(crate) fn prometheus_uses_the_rules_and_the_dashboard(office: &mut Office) -
 
     office.create_service("--name nowhere --constraint node.hostname==none", None)?;
     office.create_service("--name agent --mode global", None)?;
+    request_over_https(office)?;
+
     let dashboard: Value = serde_json::from_str(&dashboard)?;
     let panels = dashboard["panels"].as_array().context("expected panels")?;
-    let queries = panels.iter().filter_map(|panel| panel["targets"][0]["expr"].as_str());
+    let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
+    let mut queries: Vec<&str> = targets.filter_map(|target| target["expr"].as_str()).collect();
+    queries.extend(["sum(up) == 3", MEDIAN_LATENCY, r#"ALERTS{alertname="ShoalServiceDegraded",subject="nowhere"}"#]);
 
-    for query in queries.chain(["sum(up) == 3", r#"ALERTS{alertname="ShoalServiceDegraded",subject="nowhere"}"#]) {
+    // The labels that a rule selects must exist. The series of a problem exists only while the problem does.
+    let selectors = rule_text.split(['(', ')', ' ']).filter(|word| word.starts_with("shoal_") && word.ends_with('}'));
+    queries.extend(selectors.filter(|selector| !selector.starts_with("shoal_problem{")));
+
+    for query in queries {
         let parameter = format!("query={}", query.replace("$__rate_interval", "1m"));
         until(&format!("{query} has a result"), || {
             let reply = office.curl(&["--data-urlencode", &parameter, "http://127.0.0.1:9090/api/v1/query"])?;
-            ensure!(serde_json::from_str::<Value>(&reply.body)?["data"]["result"][0].is_object(), "{}", reply.body);
+            let value = serde_json::from_str::<Value>(&reply.body)?["data"]["result"][0]["value"][1].clone();
+            ensure!(value.as_str().is_some_and(|number| number != "NaN"), "{}", reply.body);
             Ok(())
         })?;
     }
 
-    office.ok(0, &["service", "rm", "nowhere", "agent"]).map(drop)
+    office.ok(0, &["service", "rm", "nowhere", "agent", "site"]).map(drop)
+}
+
+fn request_over_https(office: &Office) -> Result<()> {
+    let image = tools::perl_archive(&office.cluster.path(""), "page:1", include_str!("../support/page.pl"))?;
+    let host = &office.cluster.hosts[0];
+    host.ok(&format!("image load {}", image.display()))?;
+    host.ok(
+        "service create --detach --name site --stop-signal KILL --label shoal.https=site.lan:80 page:1 perl /app.pl",
+    )?;
+
+    let resolve = format!("site.lan:443:{}", host.node.address);
+    until("the site responds", || {
+        let reply = office.curl(&["--insecure", "--resolve", &resolve, "https://site.lan/"])?;
+        ensure!(reply.status == 200, "{reply:?}");
+        Ok(())
+    })
 }

@@ -34,8 +34,7 @@ pub(super) fn add(families: &mut Families, views: &Views, status: &Status) {
 
     let latency = families.histogram("https_request_duration_seconds", "Time until the response headers arrived.");
     for (service, metrics) in &status.services {
-        // The encoder prints the largest number as `+Inf`.
-        let bounds = LATENCY_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::MAX]);
+        let bounds = LATENCY_BOUNDS_MS.iter().map(|ms| *ms as f64 / 1e3).chain([f64::INFINITY]);
         let buckets = bounds.zip(metrics.latency_buckets.iter().copied()).collect();
         latency.with([("service", service)], Value::Histogram { sum: metrics.latency_sum_us as f64 / 1e6, buckets });
     }
