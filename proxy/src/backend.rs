@@ -3,6 +3,8 @@
 //! Only routes and open requests keep a [`Backend`] alive. When a task leaves the table, its connections therefore
 //! close as soon as its last request ends. The task's node waits for that before it stops the task.
 
+mod multiplexed_stream;
+
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -22,6 +24,7 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::multiplexed_stream::MultiplexedStream;
 use crate::body::RequestBody;
 use crate::limits::{HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
 use crate::workers;
@@ -66,7 +69,7 @@ pub(crate) enum Patience {
 }
 
 pub(crate) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
-type Http2Connection = http2::Connection<TokioIo<TcpStream>, RequestBody, AbortableExecutor>;
+type Http2Connection = http2::Connection<TokioIo<MultiplexedStream>, RequestBody, AbortableExecutor>;
 
 #[derive(Clone)]
 struct Multiplexed {
@@ -157,14 +160,9 @@ impl Backend {
     async fn connect(&self, h2c: bool, patience: Patience) -> io::Result<Sender> {
         let stream = TcpStream::connect(self.address).await?;
         tune(&stream)?;
-        // HTTP/2 has its own flow control, so a slow reader does not fill the receive buffer.
         if h2c || patience == Patience::Limited {
-            // The limit also applies to keep-alive probes. They must be frequent, or a single loss would reach it.
-            let probes = TcpKeepalive::new().with_time(UNACKNOWLEDGED_MAX / 3).with_interval(Duration::from_secs(1));
-            SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-            SockRef::from(&stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+            limit_silence(&stream)?;
         }
-        let stream = TokioIo::new(stream);
 
         if !h2c {
             let mut builder = http1::Builder::new();
@@ -172,7 +170,7 @@ impl Backend {
             // The client gets these headers in their standard form (RFC 9112, sections 5.1 and 5.2).
             builder.allow_spaces_after_header_name_in_responses(true);
             builder.allow_obsolete_multiline_headers_in_responses(true);
-            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
             // A second task waits for the abort, because polling the token would take two locks at every wake-up.
             let driver = AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
             tokio::spawn(self.until_aborted(driver));
@@ -185,6 +183,7 @@ impl Backend {
         builder.initial_connection_window_size(STREAM_WINDOW_BYTES * STREAMS_MAX);
         // Until the task has announced its limit, it might refuse a second stream.
         builder.initial_max_send_streams(1);
+        let stream = TokioIo::new(MultiplexedStream::new(stream));
         let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
 
         let connection = Arc::new(Mutex::new(connection));
@@ -303,6 +302,15 @@ impl Drop for Lease {
             });
         }
     }
+}
+
+/// Lets the kernel close the connection if the task has acknowledged nothing for [`UNACKNOWLEDGED_MAX`].
+fn limit_silence(stream: &TcpStream) -> io::Result<()> {
+    // The limit also applies to keep-alive probes. They must be frequent, or a single loss would reach it. Their
+    // number counts only while the limit is suspended.
+    let probes = TcpKeepalive::new().with_time(UNACKNOWLEDGED_MAX / 3).with_interval(Duration::from_secs(1));
+    SockRef::from(stream).set_tcp_keepalive(&probes.with_retries(10))?;
+    SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))
 }
 
 /// Disables Nagle's algorithm, and lets the kernel close the connection if the peer has been gone for a minute.

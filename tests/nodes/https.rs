@@ -20,6 +20,7 @@ const TESTS: &[(&str, Test<Site>)] = named_by_function![
     routing::only_trusted_proxies_can_name_the_client,
     routing::bodies_are_streamed,
     routing::grpc_streams_and_errors_arrive,
+    routing::grpc_call_waits_for_a_paused_task,
     routing::requests_are_counted,
     options::bad_options_are_rejected,
     options::options_apply_on_every_node,

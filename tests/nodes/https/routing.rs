@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 
 use crate::https::site::{ALL, APP, HERE, Site, WORKER};
 use crate::support::{skip, tool, until};
@@ -123,6 +124,34 @@ pub(crate) fn grpc_streams_and_errors_arrive(site: &mut Site) -> Result<()> {
         ensure!(printed.contains("one") && printed.contains("NotFound"), "{printed}");
     }
     site.ok("service rm grpc").map(drop)
+}
+
+/// The server offers a window that is larger than its receive buffer, and stands still for longer than an unreachable
+/// task may.
+pub(crate) fn grpc_call_waits_for_a_paused_task(site: &mut Site) -> Result<()> {
+    if !tool("grpcurl").exists() {
+        return skip("grpcurl is not installed");
+    }
+    site.create_service_with("paused", "--label shoal.https=rpc.shoal.test:8080/h2c", &Site::command("grpc", 8080))?;
+    let task = site.hosts.settle("paused", 1)?.remove(0);
+    let pid = &site.host(0).get(&format!("/containers/{task}/json"))?["State"]["Pid"];
+    ensure!(pid.as_u64() > Some(1), "the task has no process: {pid}");
+
+    let grpcurl = format!(
+        "{} -cacert ca.crt -authority rpc.shoal.test -import-path {HERE} -proto echo.proto -d @ {}:443 test.Echo/Repeat",
+        tool("grpcurl/bin/grpcurl").display(),
+        site.address(0)
+    );
+    fs::write(site.path("note"), json!({ "text": "x".repeat(2 << 20) }).to_string())?;
+    until("the task responds", || site.shell(&format!("echo '{{}}' | {grpcurl}")))?;
+
+    // The first reply shows that the stream is open, and that the proxy knows the server's window.
+    let notes = format!(
+        "echo '{{}}'; timeout 60 sh -c 'until [ -s replies ]; do sleep 0.1; done'; kill -STOP {pid}; cat note; sleep 20"
+    );
+    site.shell(&format!("{{ {notes}; kill -CONT {pid}; }} | {grpcurl} >replies"))?;
+    ensure!(fs::metadata(site.path("replies"))?.len() > 2 << 20);
+    site.ok("service rm paused").map(drop)
 }
 
 pub(crate) fn requests_are_counted(site: &mut Site) -> Result<()> {
