@@ -22,6 +22,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     first_crash_outlives_the_task_history,
     history_limit_sets_the_number_of_listed_tasks,
     nodes_filter_lines_and_times,
+    long_lines_stay_whole,
     debug_reaches_a_task_without_a_shell,
     worker_reaches_no_other_archive_or_task,
     noisy_service_evicts_only_its_own_logs,
@@ -152,6 +153,24 @@ fn nodes_filter_lines_and_times(hosts: &mut Hosts) -> Result<()> {
         ensure!(manager.node.api("GET", &format!("/services/words/logs?stdout=1&{query}"), &[])?.0 == 400, "{query}");
     }
     Ok(())
+}
+
+fn long_lines_stay_whole(hosts: &mut Hosts) -> Result<()> {
+    let manager = &hosts.hosts[MANAGER];
+    // The text has 192 KiB. Twice that is over the limit.
+    let text = "€".repeat(1 << 16);
+    let double = format!("x=€; for _ in {}; do x=$x$x; done", "1 ".repeat(16));
+    let script = format!("{double}; echo start$x$SHOAL_SLOT; {IDLE}");
+    create(manager, &format!("--name json --replicas 2 {ON_WORKER}"), &script)?;
+    create(manager, &format!("--name dump {ON_WORKER}"), &format!("{double}; echo $x$x; {IDLE}"))?;
+
+    for options in ["--task 1", "--task 1 --tail 1", "--grep ^start.*1$"] {
+        prints(manager, &format!("service logs --raw {options} json"), &format!("start{text}1\n"))?;
+    }
+    prints(manager, "service logs --raw dump", &format!("{text}{text}\n"))?;
+    let pieces = manager.ok("service logs dump")?;
+    ensure!(pieces.lines().map(|line| line.matches("dump.1.").count()).eq([1, 1]), "{pieces:.200}");
+    manager.ok("service rm json dump").map(drop)
 }
 
 fn debug_reaches_a_task_without_a_shell(hosts: &mut Hosts) -> Result<()> {

@@ -150,7 +150,7 @@ pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::R
     let log = client.logs(LogSource::Task(task), options).await?;
     let mut bytes = Vec::new();
     let _ = read(log, async |_, text| {
-        anyhow::ensure!(bytes.len() <= FRAME_BYTES_MAX, "invalid response from the node: the log is too long");
+        anyhow::ensure!(bytes.len() <= lines * FRAME_BYTES_MAX, "invalid response from the node: the log is too long");
         bytes.extend_from_slice(text);
         Ok(())
     })
@@ -201,11 +201,20 @@ struct TaskNames<'a> {
     /// The names of nodes and services by ID. The thousands of runs of a job share them.
     nodes: BTreeMap<String, String>,
     services: BTreeMap<String, String>,
+    /// The stream and the labels of the last line, if that line had no end.
+    unfinished: Option<(u8, String)>,
 }
 
 impl<'a> TaskNames<'a> {
     fn new(args: &'a TaskLogsArgs, client: &'a Client) -> Self {
-        Self { args, client, names: BTreeMap::new(), nodes: BTreeMap::new(), services: BTreeMap::new() }
+        Self {
+            args,
+            client,
+            names: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            services: BTreeMap::new(),
+            unfinished: None,
+        }
     }
 
     /// Prints a line of a service's log, with the name of its task in place of its labels.
@@ -225,11 +234,21 @@ impl<'a> TaskNames<'a> {
         let attributes = attributes.as_bytes();
         let space: &[u8] = if time.is_some() { b" " } else { b"" };
         let time = time.unwrap_or_default();
-        if self.args.raw {
-            return Ok(write(stream, &[time, space, attributes, line])?);
+
+        // Only the same task may continue a line, and only if no prefix would come in between.
+        let is_bare = self.args.raw && time.is_empty() && attributes.is_empty();
+        if let Some((open_stream, owner)) = self.unfinished.take()
+            && !(is_bare && open_stream == stream && owner == details)
+        {
+            write(open_stream, &[b"\n"])?;
         }
-        let task_name = self.name_for(&details).await?;
-        Ok(write(stream, &[time, space, task_name.as_bytes(), b"    | ", attributes, line])?)
+
+        let mut prefix = String::new();
+        if !self.args.raw {
+            prefix = format!("{}    | ", self.name_for(&details).await?);
+        }
+        self.unfinished = (!line.ends_with(b"\n")).then_some((stream, details));
+        Ok(write(stream, &[time, space, prefix.as_bytes(), attributes, line])?)
     }
 
     /// Returns the name of the task that a line's labels identify, as `SERVICE.SLOT.ID@NODE`.

@@ -10,7 +10,7 @@ const HEADER_BYTES: usize = 8;
 const STDERR: u8 = 2;
 const TASK_LABEL: &str = "com.docker.swarm.task.id=";
 /// The output of a terminal has no frames. Text without a line break is passed on once it is this long.
-const UNFRAMED_BYTES_MAX: usize = 64 << 10;
+const UNFRAMED_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Line {

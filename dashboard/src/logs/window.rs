@@ -11,6 +11,7 @@ use super::decoder::Line;
 
 /// The maximum number of lines in one batch. If tasks write more, the page continues with the newest lines.
 pub(super) const BATCH_LINES_MAX: usize = 500;
+const BATCH_BYTES_MAX: usize = 8 << 20;
 const PAGE_LINES_MAX: usize = 3_000;
 
 /// The end of a page. A time alone is not exact, because all lines that a task writes at once have the same time.
@@ -66,6 +67,7 @@ pub(super) struct Window {
     /// The order of each line on the page, including the lines of the next batch.
     kept: VecDeque<String>,
     batch: VecDeque<Line>,
+    batch_bytes: usize,
     /// The order of the last line that has made room.
     dropped: Option<String>,
 }
@@ -80,6 +82,7 @@ impl Window {
             beyond: VecDeque::new(),
             kept: VecDeque::new(),
             batch: VecDeque::new(),
+            batch_bytes: 0,
             dropped: None,
         }
     }
@@ -106,6 +109,7 @@ impl Window {
             return;
         }
         self.kept.insert(self.kept.partition_point(|earlier| *earlier <= order), order);
+        self.batch_bytes += line.text.len();
         insert(&mut self.batch, line);
 
         while self.is_too_long() {
@@ -114,7 +118,7 @@ impl Window {
             let first = self.dropped.as_ref();
             let in_page = self.kept.partition_point(|order| Some(order) == first);
             if self.batch.get(in_page).is_some_and(|line| Some(&line.order()) == first) {
-                self.batch.pop_front();
+                self.batch_bytes -= self.batch.pop_front().map_or(0, |line| line.text.len());
             }
         }
     }
@@ -122,11 +126,13 @@ impl Window {
     fn is_too_long(&self) -> bool {
         // Beyond the page's size, the lines of one task may reach further back than the tail of another task.
         let has_long_backlog = self.kept.get(self.size).is_some_and(|order| *order < self.live_from);
-        has_long_backlog || self.kept.len() > PAGE_LINES_MAX || self.batch.len() > BATCH_LINES_MAX
+        let has_large_batch = self.batch.len() > BATCH_LINES_MAX || self.batch_bytes > BATCH_BYTES_MAX;
+        has_long_backlog || has_large_batch || self.kept.len() > PAGE_LINES_MAX
     }
 
     /// Returns the lines that the page does not have yet.
     pub(super) fn take_batch(&mut self) -> VecDeque<Line> {
+        self.batch_bytes = 0;
         std::mem::take(&mut self.batch)
     }
 

@@ -25,8 +25,10 @@ pub use filter::LineFilter;
 pub use read::{FILES_MAX, LogQuery, LogReader, Progress};
 pub use time::rfc3339;
 
-/// Maximum line length in bytes. Longer lines are split, as in Docker.
-pub const LINE_BYTES_MAX: usize = 16 * 1024;
+/// Maximum line length in bytes. Longer lines are split between two characters.
+pub const LINE_BYTES_MAX: usize = 256 * 1024;
+/// A splitter keeps a buffer of this size between lines.
+const BUFFER_BYTES: usize = 16 * 1024;
 
 /// Maximum length of an encoded line. JSON escapes need up to six bytes per input byte. Longer lines are skipped.
 const JSON_BYTES_MAX: usize = 8 * LINE_BYTES_MAX;
@@ -50,6 +52,27 @@ impl LogLine {
         // A power loss can leave zeros in place of the blocks that were not written.
         serde_json::from_slice(stored.rsplit(|byte| *byte == 0).next()?).ok()
     }
+
+    /// Splits the line between characters into pieces of at most `bytes_max`.
+    pub fn pieces(&self, bytes_max: usize) -> impl Iterator<Item = Self> {
+        let texts = split_text(&self.log, bytes_max);
+        texts.map(|text| Self { log: text.to_owned(), stream: self.stream.clone(), time: self.time.clone() })
+    }
+}
+
+fn split_text(mut text: &str, bytes_max: usize) -> impl Iterator<Item = &str> {
+    assert!(bytes_max >= char::MAX_LEN_UTF8, "each piece must have room for a character");
+    std::iter::from_fn(move || {
+        let (piece, rest) = text.split_at(text.floor_char_boundary(bytes_max));
+        text = rest;
+        (!piece.is_empty()).then_some(piece)
+    })
+}
+
+/// Returns the length of `bytes` without a last character that may still be incomplete.
+fn length_of_whole_characters(bytes: &[u8]) -> usize {
+    let last = &bytes[bytes.len().saturating_sub(char::MAX_LEN_UTF8)..];
+    bytes.len() - last.utf8_chunks().last().map_or(0, |chunk| chunk.invalid().len())
 }
 
 #[derive(Serialize)]
@@ -214,13 +237,14 @@ impl LineSplitter {
             let room = LINE_BYTES_MAX - self.partial.len();
             let window = &bytes[..bytes.len().min(room)];
             let end = window.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
-            let complete = end.is_some() || window.len() == room;
 
             let (head, rest) = bytes.split_at(end.unwrap_or(window.len()));
             self.partial.extend_from_slice(head);
             bytes = rest;
-            if complete {
-                self.flush(&time, &mut out);
+            if end.is_some() {
+                self.flush(self.partial.len(), &time, &mut out);
+            } else if self.partial.len() == LINE_BYTES_MAX {
+                self.flush(length_of_whole_characters(&self.partial), &time, &mut out);
             }
         }
 
@@ -232,19 +256,22 @@ impl LineSplitter {
     /// Writes the last line if the stream ended without a newline.
     pub(crate) fn finish(&mut self, file: &mut LogFile) {
         let mut out = Vec::new();
-        self.flush(&rfc3339(SystemTime::now()), &mut out);
+        self.flush(self.partial.len(), &rfc3339(SystemTime::now()), &mut out);
         file.write(&out);
     }
 
-    fn flush(&mut self, time: &str, out: &mut Vec<u8>) {
-        if self.partial.is_empty() {
-            return;
+    /// Encodes the first `length` bytes that are waiting.
+    fn flush(&mut self, length: usize, time: &str, out: &mut Vec<u8>) {
+        // The replacement of an invalid byte has three bytes, so the text can exceed the limit.
+        let text = String::from_utf8_lossy(&self.partial[..length]);
+        for log in split_text(&text, LINE_BYTES_MAX) {
+            if serde_json::to_writer(&mut *out, &BorrowedLine { log, stream: self.stream, time }).is_ok() {
+                out.push(b'\n');
+            }
         }
-        let log = String::from_utf8_lossy(&self.partial);
-        if serde_json::to_writer(&mut *out, &BorrowedLine { log: &log, stream: self.stream, time }).is_ok() {
-            out.push(b'\n');
-        }
-        self.partial.clear();
+
+        self.partial.drain(..length);
+        self.partial.shrink_to(BUFFER_BYTES);
     }
 }
 
@@ -283,6 +310,25 @@ mod tests {
         assert_eq!(read[4], "xxxxx");
         assert_eq!(tail(&path, 1)[0].log, "xxxxx");
         assert_eq!(tail(&path, 0), []);
+    }
+
+    #[test]
+    fn pieces_keep_characters_and_stay_below_the_limit() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        let mut file = LogFile::create(path.clone(), LogLimits::default());
+        let mut lines = LineSplitter::new("stdout");
+
+        let mut written = "€".repeat(LINE_BYTES_MAX / 2).into_bytes();
+        written.extend(vec![0xff; LINE_BYTES_MAX]);
+        for chunk in written.chunks(4_096) {
+            lines.feed(chunk, &mut file);
+        }
+        lines.finish(&mut file);
+
+        let read: Vec<String> = tail(&path, 100).into_iter().map(|line| line.log).collect();
+        assert!(read.iter().all(|piece| piece.len() <= LINE_BYTES_MAX));
+        assert!(read.concat() == String::from_utf8_lossy(&written));
     }
 
     #[test]

@@ -35,6 +35,8 @@ const EXIT: u8 = 20;
 const LOG_END: u8 = 21;
 
 const _: () = assert!(PIECE_BYTES_MAX <= BODY_BYTES_MAX);
+// A batch of log lines can end with a line of the greatest length.
+const _: () = assert!(shoal_containers::log::LINE_BYTES_MAX <= BODY_BYTES_MAX / 2);
 
 /// The first frame of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

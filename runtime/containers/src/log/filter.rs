@@ -7,6 +7,9 @@ use std::{fmt, io};
 
 use super::LogLine;
 
+/// The maximum size of the lines that are kept as the context before a match.
+const BEFORE_BYTES_MAX: usize = 2 << 20;
+
 type Test = Arc<dyn Fn(&str) -> io::Result<bool> + Send + Sync>;
 
 /// A filter for one log. It remembers recent lines, so each log needs its own copy.
@@ -17,6 +20,7 @@ pub struct LineFilter {
     /// The number of matches that are ignored because they precede the requested tail.
     pub(super) surplus: usize,
     before: VecDeque<LogLine>,
+    before_bytes: usize,
     /// The number of lines that are still part of the context of the last match.
     after: usize,
 }
@@ -31,7 +35,7 @@ impl LineFilter {
     /// Creates a filter that passes each match with `context` lines before and after it. `test` cannot be interrupted,
     /// so it must return an error instead of taking long.
     pub fn new(test: impl Fn(&str) -> io::Result<bool> + Send + Sync + 'static, context: usize) -> Self {
-        Self { test: Arc::new(test), context, surplus: 0, before: VecDeque::new(), after: 0 }
+        Self { test: Arc::new(test), context, surplus: 0, before: VecDeque::new(), before_bytes: 0, after: 0 }
     }
 
     /// Returns a filter that passes only the matches.
@@ -54,15 +58,17 @@ impl LineFilter {
 
         if is_match {
             selected.extend(self.before.drain(..));
+            self.before_bytes = 0;
             selected.push(line);
             self.after = self.context;
         } else if self.after > 0 {
             selected.push(line);
             self.after -= 1;
         } else {
+            self.before_bytes += line.log.len();
             self.before.push_back(line);
-            if self.before.len() > self.context {
-                self.before.pop_front();
+            while self.before.len() > self.context || self.before_bytes > BEFORE_BYTES_MAX {
+                self.before_bytes -= self.before.pop_front().map_or(0, |oldest| oldest.log.len());
             }
         }
         Ok(())
@@ -83,6 +89,16 @@ fn without_colours(text: &str) -> Cow<'_, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn context_of_long_lines_is_limited() {
+        let mut filter = LineFilter::new(|text| Ok(text == "match"), 100);
+        let mut selected = Vec::new();
+        for log in vec!["x".repeat(BEFORE_BYTES_MAX / 8); 20].into_iter().chain(["match".to_owned()]) {
+            filter.apply(LogLine { log, stream: String::new(), time: String::new() }, &mut selected).unwrap();
+        }
+        assert_eq!(selected.len(), 8 + 1);
+    }
 
     #[test]
     fn pattern_ignores_colours_and_the_line_ending() {

@@ -18,6 +18,8 @@ use super::destination::{Address, Connection};
 use super::journald;
 use super::options::{LogOptions, Server};
 
+/// A longer line is sent in pieces, as in Docker. Each piece fits into a datagram.
+pub(super) const MESSAGE_BYTES_MAX: usize = 16 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
@@ -100,7 +102,8 @@ impl Forwarder {
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let mut log = self.runtime.logs(&self.id, query).await.map_err(io::Error::other)?;
         while let Some(batch) = log.next().await {
-            for line in batch? {
+            let lines: Vec<LogLine> = batch?.iter().flat_map(|line| line.pieces(MESSAGE_BYTES_MAX)).collect();
+            for line in lines {
                 if !already_sent.skips(&line) {
                     self.deliver(&line, &position).await?;
                     position.advance(line);

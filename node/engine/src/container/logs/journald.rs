@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use shoal_containers::log::{LINE_BYTES_MAX, LogLine};
+use shoal_containers::log::LogLine;
 use shoal_dns::SHORT_ID_CHARS;
 
 use super::context::LogContext;
+use super::forward::MESSAGE_BYTES_MAX;
 use super::syslog::severity;
 
 pub(super) const SOCKET: &str = "/run/systemd/journal/socket";
@@ -28,7 +29,7 @@ pub(super) fn entry(line: &LogLine, id: &str, context: &LogContext) -> Vec<u8> {
     fields.insert("MESSAGE".to_owned(), line.log.trim_end_matches('\n'));
     fields.insert("PRIORITY".to_owned(), &priority);
     fields.insert("SYSLOG_TIMESTAMP".to_owned(), &line.time);
-    if line.log.len() >= LINE_BYTES_MAX && !line.log.ends_with('\n') {
+    if line.log.len() + char::MAX_LEN_UTF8 > MESSAGE_BYTES_MAX && !line.log.ends_with('\n') {
         fields.insert("CONTAINER_PARTIAL_MESSAGE".to_owned(), "true");
     }
 

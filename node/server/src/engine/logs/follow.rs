@@ -363,7 +363,11 @@ impl LogCollector {
         let attributes = self.attributes.get(&owner.task).map_or("", String::as_str);
         let details =
             if self.options.details { format!("{}{attributes} ", owner.details(is_note)) } else { String::new() };
-        frame(&mut self.out, stream, self.tty, &[time.as_bytes(), details.as_bytes(), text]);
+
+        // The output of a terminal has no frames, so a client finds the next labels only after a newline.
+        let needs_end = self.tty && self.options.details && !text.ends_with(b"\n");
+        let end: &[u8] = if needs_end { b"\n" } else { b"" };
+        frame(&mut self.out, stream, self.tty, &[time.as_bytes(), details.as_bytes(), text, end]);
     }
 }
 
