@@ -69,6 +69,8 @@ pub enum LogSource<'a> {
 pub struct LogOptions<'a> {
     pub follow: bool,
     pub tail: Option<u64>,
+    /// Whether a service's ended tasks are left out if the running task of their slot has `tail` lines.
+    pub running_first: bool,
     pub since: Option<&'a str>,
     pub until: Option<&'a str>,
     pub timestamps: bool,

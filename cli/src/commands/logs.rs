@@ -102,6 +102,7 @@ impl LogsArgs {
         LogOptions {
             follow: self.follow,
             tail: self.tail.filter(|lines| *lines != ALL_LINES),
+            running_first: true,
             since: self.since.as_deref(),
             until: self.until.as_deref(),
             timestamps: self.timestamps,

@@ -80,6 +80,7 @@ impl Filter {
         let options = LogOptions {
             follow: tail.is_some() && until.is_none(),
             tail,
+            running_first: false,
             since: since.as_deref(),
             until: until.as_deref(),
             timestamps: true,

@@ -71,6 +71,7 @@ impl Client {
             .query_each("tail", options.tail)
             .query_each("since", options.since)
             .query_each("until", options.until)
+            .query_each("running_first", options.running_first.then_some(true))
             .query_each("grep", options.grep)
             .query_each("context", options.grep.and(Some(options.context)))
             .query_each("task", options.task)

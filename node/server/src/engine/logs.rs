@@ -8,6 +8,7 @@ mod attributes;
 mod follow;
 mod options;
 pub(super) mod standalone;
+mod superseded;
 
 use std::convert::Infallible;
 use std::fmt::Write as _;

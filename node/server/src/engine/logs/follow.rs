@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::options::Options;
-use super::{Owner, STDERR, STDOUT, attributes, frame};
+use super::{Owner, STDERR, STDOUT, attributes, frame, superseded};
 
 /// Delay before a failed log request is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -143,6 +143,16 @@ pub(super) async fn follow(
     };
 
     let first = Arc::clone(&views.borrow());
+    let known: Vec<&TaskView> = scope.tasks(&first).chain(&archived).collect();
+    let left_out = tokio::select! {
+        found = superseded::find(&collector.cluster, &known, &collector.options) => found,
+        () = frames.closed() => return,
+    };
+    // A task that has a cursor counts as requested.
+    for task in known.into_iter().filter(|task| left_out.contains(&task.report.id)) {
+        collector.tasks.insert(task.report.id, LogCursor::new(task));
+    }
+
     collector.begin(&first);
     collector.ask_archives(archived);
     drop(first);

@@ -13,6 +13,8 @@ use crate::http::params::Params;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
     pub(super) tail: Option<u64>,
+    /// Whether ended tasks are left out if the running task of their slot has `tail` lines.
+    pub(super) running_first: bool,
     pub(super) since: Option<String>,
     pub(super) until: Option<String>,
     pub(super) stdout: bool,
@@ -51,6 +53,7 @@ impl Options {
 
         let mut options = Self {
             tail,
+            running_first: params.flag("running_first"),
             since: time(params, "since")?,
             until: time(params, "until")?,
             stdout,
