@@ -295,7 +295,7 @@ impl Driver {
                 }
                 request = inputs.commands.recv() => {
                     let Some(request) = request else { return Ok(()) };
-                    answers.push(self.apply(request));
+                    answers = self.apply_waiting(request, &mut inputs.commands);
                 }
                 Some(answer) = inputs.copy_requests.recv() => {
                     // This fails only if the client has disconnected.
@@ -312,6 +312,16 @@ impl Driver {
             }
             self.turn(&mut inputs.transport, answers).await?;
         }
+    }
+
+    /// Applies a command and those that wait behind it. They share one write to the disk and one computation of views.
+    fn apply_waiting(
+        &mut self,
+        first: CommandRequest,
+        queue: &mut mpsc::Receiver<CommandRequest>,
+    ) -> Vec<PendingAnswer> {
+        let requests = std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok()));
+        requests.take(INPUTS_PER_TURN).map(|request| self.apply(request)).collect()
     }
 
     fn apply(&mut self, CommandRequest { command, answer }: CommandRequest) -> PendingAnswer {

@@ -17,6 +17,7 @@ const TESTS: &[(&str, Test<Cluster>)] = named_by_function![
     renews_when_the_ca_suggests_it,
     rejects_invalid_zones,
     internal_ca_serves_private_names,
+    internal_ca_issues_many_certificates_at_once,
     host_keeps_its_certificate_beside_a_wildcard_that_browsers_reject,
     orders_wildcards_and_follows_aliases_and_redirects,
     dns_01_survives_a_kill_after_each_step,
@@ -125,6 +126,26 @@ fn internal_ca_serves_private_names(cluster: &mut Cluster) -> Result<()> {
     ensure!(cluster.served(&ALL, "app.lan")? != serial);
     ensure!(cluster.ca.orders(BINDING) == orders);
     Ok(())
+}
+
+/// At two certificates a second, these would take longer than the test waits.
+fn internal_ca_issues_many_certificates_at_once(cluster: &mut Cluster) -> Result<()> {
+    const SERVICES: usize = 5;
+    const HOSTS: usize = 60;
+
+    cluster.ok("cert ca add corp")?;
+    for service in 0..SERVICES {
+        let names: Vec<String> = (0..HOSTS).map(|host| format!("{host}.many{service}.corp")).collect();
+        cluster.route(&format!("many{service}"), &names.iter().map(String::as_str).collect::<Vec<_>>())?;
+    }
+
+    until("all hosts have a certificate", || {
+        let listed = cluster.ok("cert ls")?;
+        let valid = listed.lines().filter(|line| line.contains(".corp ") && line.contains(" valid ")).count();
+        ensure!(valid == SERVICES * HOSTS, "{valid} have one");
+        Ok(())
+    })?;
+    (0..SERVICES).try_for_each(|service| cluster.ok(&format!("service rm many{service}")).map(drop))
 }
 
 fn host_keeps_its_certificate_beside_a_wildcard_that_browsers_reject(cluster: &mut Cluster) -> Result<()> {

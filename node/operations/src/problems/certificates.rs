@@ -12,12 +12,14 @@ use crate::describe::ca;
 
 /// The subject of a problem with the root certificate. It is not a valid name for a node.
 pub(super) const ROOT: &str = "root CA";
+/// How long a new host may wait for its first certificate before that is a problem.
+const FIRST_CERTIFICATE_MS: u64 = 30_000;
 
 pub(super) fn all(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::from_iter(of_root(views, now_ms));
     let up = views.listed().filter(|member| member.state.is_up() && !views.removed.contains_key(&member.id));
     problems.extend(up.filter_map(|member| of_node(views, member, now_ms)));
-    problems.extend(status::list(views, now_ms).iter().filter_map(of_host));
+    problems.extend(status::list(views, now_ms).iter().filter_map(|shown| of_host(views, shown, now_ms)));
     problems
 }
 
@@ -41,11 +43,21 @@ fn of_node(views: &Views, member: &Member, now_ms: u64) -> Option<Problem> {
     Some(problem(ProblemKind::CertificateExpiring, name, &summary, "No manager has renewed it.", fix))
 }
 
-fn of_host(shown: &ShownCertificate) -> Option<Problem> {
+/// Returns `true` if all routes of a host have just been added. A time far in the future gives no reason to wait.
+fn is_new(views: &Views, host: &str, now_ms: u64) -> bool {
+    let mut claims = views.https.holders().filter(|(route, _)| route.host == host);
+    claims.all(|(_, claim)| now_ms.abs_diff(claim.since_ms) < FIRST_CERTIFICATE_MS)
+}
+
+fn of_host(views: &Views, shown: &ShownCertificate, now_ms: u64) -> Option<Problem> {
     let host = &shown.name;
     let until = shown.until_ms.map_or_default(rfc3339);
     let (kind, summary) = match shown.state {
-        CertificateState::Valid | CertificateState::Ordering | CertificateState::Unused => return None,
+        CertificateState::Valid | CertificateState::Unused => return None,
+        CertificateState::Ordering if is_new(views, host, now_ms) => return None,
+        CertificateState::Ordering => {
+            (ProblemKind::HttpsCertificateMissing, format!("{host} is still waiting for its first certificate"))
+        }
         CertificateState::Missing => (ProblemKind::HttpsCertificateMissing, format!("{host} has no certificate")),
         CertificateState::Expired => {
             (ProblemKind::HttpsCertificateMissing, format!("The certificate for {host} expired at {until}"))

@@ -732,3 +732,14 @@ fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
         assert_eq!(found.contains(&"route-failing"), is_reported, "port {port} is open");
     }
 }
+
+#[test]
+fn host_that_keeps_waiting_for_its_certificate_is_a_problem() {
+    let mut views = views();
+    views.services[1].spec.labels.insert(HTTPS_LABEL.to_owned(), "web.lan:8080".to_owned());
+    views.services[1].https_ms = [NOW_MS].into_iter().collect();
+    views.https = Arc::new(shoal_cluster::plan::https::Https::of(views.services.iter()));
+
+    assert_eq!(kinds(&views, "web.lan", NOW_MS + 10_000), [""; 0]);
+    assert_eq!(kinds(&views, "web.lan", NOW_MS + 40_000), ["https-certificate-missing"]);
+}

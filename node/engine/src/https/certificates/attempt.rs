@@ -49,6 +49,14 @@ impl Attempt {
         }
     }
 
+    /// Gets a certificate from the internal CA without writing the order, because that CA has no limits to count and
+    /// no steps to resume. A failure is repeated as an ordinary attempt, which records the error and its back-off.
+    pub(super) async fn run_unrecorded(self) {
+        if self.issue_internally().await.is_err() {
+            self.run().await;
+        }
+    }
+
     async fn run_and_record(&mut self) -> Result<(), ApplyError> {
         let views = self.node.views();
         let thumbprint = usable_account(&views).map_or("", |account| &account.thumbprint);

@@ -13,7 +13,7 @@ use shoal_cluster::intent::model::object::Data;
 use shoal_cluster::knowledge::Step;
 use shoal_cluster::plan::certificates::{Schedule, Unneeded};
 use shoal_cluster::{CertificateCommand, Views};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
 use super::attempt::Attempt;
@@ -32,6 +32,8 @@ const CATCH_UP: Duration = Duration::from_secs(2);
 const RESTART_PAUSE: Duration = Duration::from_secs(20);
 /// The number of hosts that one manager works on at a time.
 const JOBS_MAX: usize = 4;
+/// The number of certificates that the internal CA issues together. The whole batch counts as one job.
+const INTERNAL_BATCH_MAX: usize = 256;
 /// How long orders wait for the contents of a new certificate secret to arrive.
 const SECRET_ARRIVAL_MS: u64 = 60_000;
 
@@ -139,7 +141,7 @@ impl Controller {
         })
     }
 
-    /// Starts at most one attempt, so that the next check counts it towards the limits that hosts share.
+    /// Starts at most one recorded attempt, so that the next check counts it towards the limits that hosts share.
     async fn start_jobs(&mut self, views: &Views) {
         let now = Instant::now();
         self.repeat_at.lock().retain(|_, at| *at > now);
@@ -149,21 +151,25 @@ impl Controller {
 
         let own = self.node.own;
         let managers = managers(views);
-        let (due, maintenance) = with_schedule(views, |schedule| {
+        let (mut due, maintenance) = with_schedule(views, |schedule| {
             // The schedule has already read the time, so this check covers that reading.
             let trusts_clock = self.clock.read(views.knowledge, Step::Timed).is_some();
             let schedule = Schedule { trusts_clock, ..schedule };
             let idle = views.https.hosts().filter(|host| !self.jobs.contains_key(*host));
             let orders: Vec<Order> = idle.map(|host| schedule.order(host)).collect();
 
-            // Orders that keep waiting for DNS must not crowd out the hosts after them.
-            let due = orders
-                .iter()
-                .filter(|order| schedule.due_on(order, &managers) == Some(own) && !self.may_be_stale(order));
-            (due.min_by_key(|order| order.write.at_ms).cloned(), Maintenance::find(views, schedule, &orders, own))
+            let is_due = |order: &&Order| schedule.due_on(order, &managers) == Some(own) && !self.may_be_stale(order);
+            let due: Vec<Order> = orders.iter().filter(is_due).cloned().collect();
+            (due, Maintenance::find(views, schedule, &orders, own))
         });
 
-        if let Some(record) = due {
+        let internal: Vec<Order> = due.extract_if(.., |order| needs_no_record(views, order)).collect();
+        if !internal.is_empty() && !self.jobs.contains_key(INTERNAL_DIRECTORY) {
+            self.start_internal_batch(views, internal);
+        }
+
+        // Orders that keep waiting for DNS must not crowd out the hosts after them.
+        if let Some(record) = due.into_iter().min_by_key(|order| order.write.at_ms) {
             self.start_attempt(views, record).await;
         } else if let Some(work) = maintenance.into_iter().find(|work| self.may_start(work)) {
             self.start_maintenance(work);
@@ -182,6 +188,18 @@ impl Controller {
         let host = record.host.clone();
         let attempt = Attempt::new(self.node.clone(), views.certificates.acme(), record);
         self.jobs.insert(host, tokio::spawn(attempt.run()));
+    }
+
+    fn start_internal_batch(&mut self, views: &Views, orders: Vec<Order>) {
+        let mut batch = JoinSet::new();
+        for order in orders.into_iter().take(INTERNAL_BATCH_MAX) {
+            batch.spawn(Attempt::new(self.node.clone(), views.certificates.acme(), order).run_unrecorded());
+        }
+
+        let job = tokio::spawn(async move {
+            batch.join_all().await;
+        });
+        self.jobs.insert(INTERNAL_DIRECTORY.to_owned(), job);
     }
 
     fn may_be_stale(&self, order: &Order) -> bool {
@@ -204,6 +222,12 @@ impl Controller {
         });
         self.jobs.insert(subject, job);
     }
+}
+
+/// Returns `true` if the internal CA can sign an order, and the order has no failure or request that must be cleared.
+fn needs_no_record(views: &Views, order: &Order) -> bool {
+    let has_root = views.certificates.root().is_some_and(|root| root.directory() == order.directory);
+    has_root && order.attempts == 0 && !order.is_requested && !order.is_running
 }
 
 fn is_described(views: &Views, secret: &Data) -> bool {
