@@ -30,7 +30,7 @@ const UPSTREAMS_MAX: usize = 16;
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 /// If a resolver has not responded after this time, the next resolver is queried in parallel. The timeouts of several
 /// silent resolvers then overlap, and end before the client gives up.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
+const NEXT_AFTER: Duration = Duration::from_millis(300);
 pub(crate) const DNS_PORT: u16 = 53;
 /// Only this much of `/etc/resolv.conf` is parsed.
 const RESOLV_CONF_BYTES_MAX: usize = 64 * 1024;

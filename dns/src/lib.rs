@@ -103,7 +103,8 @@ impl Default for DnsConfig {
         Self {
             upstreams: Upstreams::System,
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
-            forward_timeout: Duration::from_secs(2),
+            // The next resolver's answer must arrive before a task gives up, which it does after 2 s.
+            forward_timeout: Duration::from_millis(1_500),
             forwards_max: 256,
             allowed: Vec::new(),
         }

@@ -195,6 +195,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn task_outwaits_a_silent_upstream() {
+        let seconds = OPTIONS.split(' ').find_map(|option| option.strip_prefix("timeout:")).unwrap();
+        let patience_ms = seconds.parse::<u128>().unwrap() * 1_000;
+        assert!(shoal_dns::DnsConfig::default().forward_timeout.as_millis() + 500 <= patience_ms);
+    }
+
+    #[test]
     fn host_gateway_resolves_to_the_node() {
         let line = |address: &str, name: &str| (address.parse::<IpAddr>().unwrap(), name.to_owned());
         let mut hosts = vec![line("10.64.7.2", "task"), (HOST_GATEWAY, "host.docker.internal".to_owned())];
