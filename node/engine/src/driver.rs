@@ -315,13 +315,23 @@ impl Driver {
     }
 
     /// Applies a command and those that wait behind it. They share one write to the disk and one computation of views.
+    ///
+    /// The size of that write is limited, so only the small commands for certificates can be followed by another.
     fn apply_waiting(
         &mut self,
         first: CommandRequest,
         queue: &mut mpsc::Receiver<CommandRequest>,
     ) -> Vec<PendingAnswer> {
-        let requests = std::iter::once(first).chain(std::iter::from_fn(|| queue.try_recv().ok()));
-        requests.take(INPUTS_PER_TURN).map(|request| self.apply(request)).collect()
+        let mut answers = Vec::new();
+        let mut next = Some(first);
+        while let Some(request) = next.take() {
+            let is_small = matches!(request.command, shoal_cluster::Command::Certificate(_));
+            answers.push(self.apply(request));
+            if is_small && answers.len() < INPUTS_PER_TURN {
+                next = queue.try_recv().ok();
+            }
+        }
+        answers
     }
 
     fn apply(&mut self, CommandRequest { command, answer }: CommandRequest) -> PendingAnswer {
