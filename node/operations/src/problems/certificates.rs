@@ -4,6 +4,7 @@ use shoal_api::certificates::{CertificateState, ShownCertificate};
 use shoal_api::problems::{Problem, ProblemKind};
 use shoal_api::timestamp::rfc3339;
 use shoal_cluster::Views;
+use shoal_cluster::intent::model::certificates::zones::ZoneMethod;
 use shoal_cluster::membership::member::Member;
 use shoal_engine::https::certificates::status;
 
@@ -12,8 +13,10 @@ use crate::describe::ca;
 
 /// The subject of a problem with the root certificate. It is not a valid name for a node.
 pub(super) const ROOT: &str = "root CA";
-/// How long a new host may wait for its first certificate before that is a problem.
-const FIRST_CERTIFICATE_MS: u64 = 30_000;
+/// How long a new host may wait for its first certificate from the internal CA before that is a problem.
+const INTERNAL_ORDER_MS: u64 = 30_000;
+/// The same for an ACME server, in addition to the time that a DNS record may need to propagate.
+const ACME_ORDER_MS: u64 = 120_000;
 
 pub(super) fn all(views: &Views, now_ms: u64) -> Vec<Problem> {
     let mut problems = Vec::from_iter(of_root(views, now_ms));
@@ -44,9 +47,16 @@ fn of_node(views: &Views, member: &Member, now_ms: u64) -> Option<Problem> {
 }
 
 /// Returns `true` if all routes of a host have just been added. A time far in the future gives no reason to wait.
-fn is_new(views: &Views, host: &str, now_ms: u64) -> bool {
+fn is_new(views: &Views, shown: &ShownCertificate, now_ms: u64) -> bool {
+    let host = shown.name.as_str();
+    let propagation_ms = views.certificates.zone_of(host).map_or(0, |zone| match &zone.method {
+        ZoneMethod::Dns(provider) => provider.propagation_ms,
+        ZoneMethod::InternalCa => 0,
+    });
+    let patience_ms = if shown.internal { INTERNAL_ORDER_MS } else { ACME_ORDER_MS.saturating_add(propagation_ms) };
+
     let mut claims = views.https.holders().filter(|(route, _)| route.host == host);
-    claims.all(|(_, claim)| now_ms.abs_diff(claim.since_ms) < FIRST_CERTIFICATE_MS)
+    claims.all(|(_, claim)| now_ms.abs_diff(claim.since_ms) < patience_ms)
 }
 
 fn of_host(views: &Views, shown: &ShownCertificate, now_ms: u64) -> Option<Problem> {
@@ -54,7 +64,7 @@ fn of_host(views: &Views, shown: &ShownCertificate, now_ms: u64) -> Option<Probl
     let until = shown.until_ms.map_or_default(rfc3339);
     let (kind, summary) = match shown.state {
         CertificateState::Valid | CertificateState::Unused => return None,
-        CertificateState::Ordering if is_new(views, host, now_ms) => return None,
+        CertificateState::Ordering if is_new(views, shown, now_ms) => return None,
         CertificateState::Ordering => {
             (ProblemKind::HttpsCertificateMissing, format!("{host} is still waiting for its first certificate"))
         }
@@ -84,6 +94,13 @@ fn of_host(views: &Views, shown: &ShownCertificate, now_ms: u64) -> Option<Probl
         Some(secret) => ("Replace the certificate and its key:", format!("shoal secret update {secret} FILE")),
         None => ("Show the details:", format!("shoal why {host}")),
     };
+    let record = shown.waiting_for.as_ref().map(|name| format!("The TXT record {name} is not visible yet."));
     let subject = if host.is_empty() { shown.secret.as_ref()? } else { host };
-    Some(problem(kind, subject, &summary, shown.cause().unwrap_or_default(), Fix::new(advice, command)))
+    Some(problem(
+        kind,
+        subject,
+        &summary,
+        shown.cause().or(record.as_deref()).unwrap_or_default(),
+        Fix::new(advice, command),
+    ))
 }

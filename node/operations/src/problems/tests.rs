@@ -735,11 +735,20 @@ fn closed_port_explains_only_the_tasks_that_refuse_the_proxy() {
 
 #[test]
 fn host_that_keeps_waiting_for_its_certificate_is_a_problem() {
+    use shoal_cluster::intent::model::certificates::zones::{DnsProvider, Zone, ZoneMethod};
+
     let mut views = views();
     views.services[1].spec.labels.insert(HTTPS_LABEL.to_owned(), "web.lan:8080".to_owned());
     views.services[1].https_ms = [NOW_MS].into_iter().collect();
     views.https = Arc::new(shoal_cluster::plan::https::Https::of(views.services.iter()));
 
     assert_eq!(kinds(&views, "web.lan", NOW_MS + 10_000), [""; 0]);
-    assert_eq!(kinds(&views, "web.lan", NOW_MS + 40_000), ["https-certificate-missing"]);
+    assert_eq!(kinds(&views, "web.lan", NOW_MS + 130_000), ["https-certificate-missing"]);
+
+    let secret = shoal_cluster::intent::model::object::ObjectName::new("dns").unwrap();
+    let provider = DnsProvider { name: "provider".to_owned(), secret, propagation_ms: 300_000, resolver: None };
+    for (method, is_late) in [(ZoneMethod::Dns(provider), false), (ZoneMethod::InternalCa, true)] {
+        views.certificates.zones = [Zone { name: "lan".to_owned(), method }].into_iter().collect();
+        assert_eq!(kinds(&views, "web.lan", NOW_MS + 130_000).len(), usize::from(is_late));
+    }
 }
