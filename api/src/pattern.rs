@@ -14,8 +14,9 @@ use regex_syntax::hir::translate::Translator;
 
 /// The limit on the memory of a compiled expression, and of its cache.
 const COMPILED_BYTES_MAX: usize = 2 << 20;
-/// The limit on the steps for one text.
+/// The limit on the steps for a text, and for each further [`TEXT_BYTES`] of it.
 const STEPS_MAX: usize = 1 << 24;
+const TEXT_BYTES: usize = 16 << 10;
 /// The limit on the steps for each match that is shown.
 const FIND_STEPS_MAX: usize = STEPS_MAX / 4;
 /// To ignore the case in a class such as `[\s\S]`, the compiler visits a million characters.
@@ -92,7 +93,7 @@ impl Pattern {
         } else if text.len() <= self.bytes_within(STEPS_MAX) {
             Ok(self.regex.is_match(text))
         } else {
-            self.search_with_limit(text, STEPS_MAX)
+            self.search_with_limit(text, STEPS_MAX.saturating_mul(text.len().div_ceil(TEXT_BYTES)))
         }
     }
 
@@ -250,6 +251,11 @@ mod tests {
             assert!(line.len() > pattern.bytes_within(STEPS_MAX), "{expression}");
             assert_eq!(pattern.is_match(&line), Ok(expected), "{expression}");
         }
+    }
+
+    #[test]
+    fn longer_line_gets_more_steps() {
+        assert_eq!(Pattern::new(".{0,80}timeout").unwrap().is_match(&"x".repeat(240_000)), Ok(false));
     }
 
     #[test]

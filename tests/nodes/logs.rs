@@ -104,8 +104,8 @@ fn first_crash_outlives_the_task_history(hosts: &mut Hosts) -> Result<()> {
     let manager = &hosts.hosts[MANAGER];
     crash_seven_times(manager, "db")?;
     lists_tasks(hosts, "db", 5)?;
-    prints(manager, "service logs --raw --tail 1 db", "8\n")?;
-    ensure!(manager.ok("service logs --raw --tail 2 db")?.ends_with("7\n8\n"), "the last crash is missing");
+    prints(manager, "service logs --raw --tail 1 db", "7\n8\n")?;
+    ensure!(manager.ok("service logs --raw --tail 2 db")?.ends_with("6\n7\n8\n"), "earlier crashes are missing");
     ensure!(manager.ok("why db")?.contains(&manager.ok("why db.1")?));
     end_tasks(manager, "db")?;
 

@@ -231,6 +231,7 @@ impl LineSplitter {
     /// Accepts more output and writes all completed lines to the log.
     pub(crate) fn feed(&mut self, mut bytes: &[u8], file: &mut LogFile) {
         let time = rfc3339(SystemTime::now());
+        let fed_bytes = bytes.len();
         let mut out = Vec::new();
 
         while !bytes.is_empty() {
@@ -245,6 +246,15 @@ impl LineSplitter {
                 self.flush(self.partial.len(), &time, &mut out);
             } else if self.partial.len() == LINE_BYTES_MAX {
                 self.flush(length_of_whole_characters(&self.partial), &time, &mut out);
+            }
+        }
+
+        // A progress bar may never end its line. A last carriage return stays, because a newline may follow it.
+        if self.partial.len() >= BUFFER_BYTES {
+            let recent = self.partial.len().saturating_sub(fed_bytes + 1);
+            let searched = &self.partial[recent..self.partial.len() - 1];
+            if let Some(at) = searched.iter().rposition(|byte| *byte == b'\r') {
+                self.flush(recent + at + 1, &time, &mut out);
             }
         }
 
@@ -310,6 +320,23 @@ mod tests {
         assert_eq!(read[4], "xxxxx");
         assert_eq!(tail(&path, 1)[0].log, "xxxxx");
         assert_eq!(tail(&path, 0), []);
+    }
+
+    #[test]
+    fn progress_bar_appears_without_a_newline() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        let mut file = LogFile::create(path.clone(), LogLimits::default());
+        let mut lines = LineSplitter::new("stdout");
+
+        let long = "x".repeat(2 * BUFFER_BYTES) + "\r";
+        for piece in [long.as_str(), "\n"].into_iter().chain(["progress 50%\r"; 2_000]) {
+            lines.feed(piece.as_bytes(), &mut file);
+        }
+
+        let read = tail(&path, 100);
+        assert_eq!(read[0].log, long + "\n");
+        assert!(read.len() == 2 && read[1].log.ends_with("50%\r"));
     }
 
     #[test]

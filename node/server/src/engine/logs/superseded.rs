@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
+use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_engine::tasks::{LOG_TASKS_MAX, LogEvent, LogRequest, LogSearch};
@@ -32,7 +33,19 @@ pub(super) async fn find(cluster: &ClusterAccess, tasks: &[&TaskView], options: 
 
     let full = running.iter().filter(|task| counts.get(&task.report.id).is_some_and(|count| *count >= tail));
     let full_slots: BTreeSet<u32> = full.map(|task| task.report.slot).collect();
-    ended.iter().filter(|task| full_slots.contains(&task.report.slot)).map(|task| task.report.id).collect()
+    let mut left_out: BTreeSet<TaskId> =
+        ended.iter().filter(|task| full_slots.contains(&task.report.slot)).map(|task| task.report.id).collect();
+
+    // The last words of a crash loop are in the task before the running one.
+    for current in running.iter().map(|task| &task.report) {
+        let earlier = ended.iter().map(|task| &task.report).filter(|task| task.slot == current.slot);
+        if let Some(last) = earlier.max_by_key(|task| task.since_ms)
+            && last.state == TaskState::Failed
+        {
+            left_out.remove(&last.id);
+        }
+    }
+    left_out
 }
 
 /// Counts the lines in the tail of each task. An error ends the count, and is reported when the log itself is read.
