@@ -127,7 +127,7 @@ fn restore_into_new_cluster(world: &mut World) -> Result<()> {
     // The image's volume has no backup. The option does not affect the database, whose volume has backups.
     let line = "shoal backup restore --cluster --detach --empty-volumes";
     if terminal.start(line, Request::RestoreCluster, false, PATIENT_SECONDS).wait()? {
-        writers::accept_empty_directory(world)?;
+        writers::accept_empty_directories(world)?;
         settle(world, Moment::Restored)?;
     }
     Ok(())

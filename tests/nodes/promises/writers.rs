@@ -63,11 +63,11 @@ pub(super) fn move_directory(world: &mut World) -> Result<()> {
     Ok(())
 }
 
-/// Lets the writer of the host directory start in a restored cluster. A backup in the previous format has no home.
-pub(super) fn accept_empty_directory(world: &mut World) -> Result<()> {
-    let home = listed_name(world, Role::Directory)?;
-    if world.terminal()?.ask("shoal volume ls --cluster --quiet")?.lines().any(|name| name == home) {
-        let node = world.machines.name(world.operator);
+/// Lets the writers of host directories start in a restored cluster. A backup in the previous format has no homes.
+pub(super) fn accept_empty_directories(world: &mut World) -> Result<()> {
+    let listing = world.terminal()?.ask("shoal volume ls --cluster --quiet")?;
+    let node = world.machines.name(world.operator);
+    for home in listing.lines().filter(|name| name.contains(".host.")) {
         world.require(&format!("shoal volume place --force {home} {node}"), Request::Other)?;
     }
     Ok(())
