@@ -67,7 +67,8 @@ fn last_number(directory: &Path) -> Result<u64> {
     }
 
     numbers.sort_unstable();
-    let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+    let first = numbers[0];
+    let last = numbers[numbers.len() - 1];
     ensure!(last - first == PLACES - 1, "the copy is torn: it has the numbers {first} and {last}");
     Ok(last)
 }

@@ -76,7 +76,7 @@ impl Changes {
 
     /// Returns `true` if a schedule with this last run has to save the state now.
     ///
-    /// A run that has failed is retried by its own rules, so the digest is that of the last attempt.
+    /// A failed run has its own retries, so this compares the state with the last attempt, even if it has failed.
     pub(super) fn is_due(&self, last: &BackupResult, now: Instant) -> bool {
         let (Some((digest, since)), Some(ended_ms)) = (self.current, last.ended_ms) else { return false };
         if last.state_digest == Some(digest) || last.skips_retry {

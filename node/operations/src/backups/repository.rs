@@ -94,7 +94,7 @@ impl Restic {
         Ok(Catalog::new(snapshots, ids.into_iter().collect()))
     }
 
-    /// Reads at least those of the snapshots that can be read.
+    /// Reads the snapshots with these IDs, and skips the damaged snapshots. It may return other snapshots too.
     ///
     /// Since version 0.20, restic lists nothing if one snapshot is damaged. The list is then halved until the damaged
     /// snapshots are found.
